@@ -16,7 +16,7 @@ from jaxdist.communication import reduction
 from jaxdist.communication.reduction import shards
 from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.errors import Refused
-from jaxdist.jaxprs.traversal import variables_read
+from jaxdist.jaxprs.traversal import find_read_variables
 from jaxdist.simulation.waiting import Synchronization
 from jaxdist.type_aliases import ModelT, Params, PyTree
 from jaxdist.utils import keys
@@ -460,7 +460,7 @@ def depends_on_last_argument(function: Callable[..., Any], *args: PyTree) -> boo
         return False
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
     program = jax.make_jaxpr(function)(*shapes)
-    return program.jaxpr.invars[-1] in variables_read(program)
+    return program.jaxpr.invars[-1] in find_read_variables(program)
 
 
 def apply(

@@ -142,7 +142,7 @@ def _warn_of_bfloat16(experiment: "Experiment", target: str) -> None:
     from jaxdist.cli.plan_job import run_shapes
     from jaxdist.execution.loss import worker_traces
     from jaxdist.execution.rewrites.product_algorithms import NO_BFLOAT16, multiplies_bfloat16
-    from jaxdist.jaxprs.traversal import equations
+    from jaxdist.jaxprs.traversal import walk_equations
     from jaxdist.plan.chips import GPUS
     from jaxdist.plan.costs import planned_target
     from jaxdist.utils.gpu_generations import AMPERE
@@ -154,7 +154,7 @@ def _warn_of_bfloat16(experiment: "Experiment", target: str) -> None:
     params = worker_traces.without_axes(shapes.params, 0)
     rows = worker_traces.without_axes(shapes.batch, 1)
     loss = worker_traces.loss_trace(shapes.trainer.spec, shapes.trainer.mesh, params, rows)
-    if multiplies_bfloat16(equations(loss.program)):
+    if multiplies_bfloat16(walk_equations(loss.program)):
         reason = NO_BFLOAT16.format(gpu.kind)
         print(f"jaxdist: warning: this plan is too fast, because {reason}", file=sys.stderr)
 

@@ -17,7 +17,7 @@ import numpy as np
 
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
-from jaxdist.jaxprs.traversal import constants_in
+from jaxdist.jaxprs.traversal import walk_constants
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ def _trace(
     # A new lambda each time, because JAX caches traces by function.
     traced, shapes = jax.make_jaxpr(lambda *args: function(*args), return_shape=True)(*args)
     # The text of a jaxpr omits the values of its constants.
-    constants = tuple(constants_in(traced))
+    constants = tuple(walk_constants(traced))
     key = str(traced), jax.tree.structure(shapes), tuple(map(_constant_key, constants))
     return SameFunction(key, function, constants)
 

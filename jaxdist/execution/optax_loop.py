@@ -19,7 +19,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.cache_guard import guard_compilation_cache
 from jaxdist.execution.checks.outer_guards import skipped_by_another, warn_if_chained
 from jaxdist.execution.gradient import where_active
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.type_aliases import Params
 from jaxdist.utils import keys
 from jaxdist.utils.result_warnings import warn
@@ -179,7 +179,7 @@ def _needs_common_start(algorithm: Algorithm, state: State) -> bool:
         return True
 
     init_shared = jax.make_jaxpr(lambda params: algorithm.init(params).shared)
-    _, is_read = pruned(init_shared(algorithm.gradient_at(state)))
+    _, is_read = remove_dead_code(init_shared(algorithm.gradient_at(state)))
     return any(is_read)
 
 

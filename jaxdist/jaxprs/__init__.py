@@ -1,7 +1,23 @@
 """Reads and edits jaxprs. No other package imports `jax.extend` or has a traversal of its own."""
 
+from typing import cast
+
+from jax.core import ShapedArray
 from jax.extend.core import ClosedJaxpr as ClosedJaxpr
+from jax.extend.core import Jaxpr as Jaxpr
+from jax.extend.core import JaxprEqn as JaxprEqn
 from jax.extend.core import Literal as Literal
 from jax.extend.core import Primitive as Primitive
+from jax.extend.core import Var as Var
 from jax.extend.core import jaxpr_as_fun as jaxpr_as_fun
 from jax.extend.core import primitives as primitives
+
+# From JAX 0.11 on these two are the same type.
+AnyJaxpr = ClosedJaxpr | Jaxpr
+# An operand of an equation, or a result of a jaxpr.
+Atom = Var | Literal
+
+
+def get_array_type(atom: Atom) -> ShapedArray:
+    """The abstract value of a variable or a literal that is known to be an array."""
+    return cast(ShapedArray, atom.aval)

@@ -5,9 +5,9 @@
 
 import re
 from collections.abc import Iterator
-from typing import Any
 
-from jaxdist.jaxprs.traversal import equations
+from jaxdist.jaxprs import AnyJaxpr, JaxprEqn
+from jaxdist.jaxprs.traversal import walk_equations
 
 KERNELS = {
     "splash": "the Splash kernel",
@@ -33,7 +33,7 @@ OBSTACLES = {
 SCOPE = re.compile(r"attention\.gpu_(?P<gpu>\w+)\.tpu_(?P<tpu>\w+)")
 
 
-def kernels(traced: Any, platform: str) -> str:
+def kernels(traced: AnyJaxpr, platform: str) -> str:
     """Describes the attention of a function. It is empty without a model of jaxdist or a call of cuDNN.
 
     Args:
@@ -46,13 +46,14 @@ def kernels(traced: Any, platform: str) -> str:
     )
 
 
-def _scope(equation: Any) -> re.Match[str] | None:
+def _find_scope(equation: JaxprEqn) -> re.Match[str] | None:
     return SCOPE.search(str(equation.source_info.name_stack))
 
 
-def _choices(jaxpr: Any, platform: str) -> Iterator[str]:
-    for equation in equations(jaxpr, lambda x: not _scope(x)):
-        if scope := _scope(equation):
+def _choices(jaxpr: AnyJaxpr, platform: str) -> Iterator[str]:
+    for equation in walk_equations(jaxpr, lambda x: not _find_scope(x)):
+        scope = _find_scope(equation)
+        if scope:
             yield scope.groupdict().get(platform, "platform")
         elif equation.primitive.name.startswith("dot_product_attention") and platform == "gpu":
             yield "cudnn"

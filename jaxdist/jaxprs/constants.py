@@ -1,11 +1,11 @@
-"""The equations of a jaxpr without its constants, and their evaluation with other constants.
+"""Separates the equations of a jaxpr from its constants, and evaluates them with other constants.
 
 The equations may be those of a trainer on a mesh of one device. Its worker axis then has size one, so that
 equations about this axis are left out.
 """
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -15,16 +15,23 @@ import numpy as np
 from jax import lax
 from jax.extend.core import ClosedJaxpr
 
-from jaxdist.jaxprs.editing import scan_of
-from jaxdist.jaxprs.table import ANY_CALLS, CONTROL_FLOW, PLACEMENTS, name_of, scan_sizes
-from jaxdist.jaxprs.traversal import bodies, interpret
+from jaxdist.jaxprs import Atom, JaxprEqn, get_array_type
+from jaxdist.jaxprs.editing import run_scan
+from jaxdist.jaxprs.table import (
+    ANY_CALLS,
+    CONTROL_FLOW,
+    PLACEMENTS,
+    count_scan_operands,
+    get_primitive_name,
+)
+from jaxdist.jaxprs.traversal import interpret, list_bodies
 from jaxdist.utils.keys import as_numpy
 
 
 class Constant(NamedTuple):
     """The index of a constant in the list of all constants."""
 
-    place: int
+    position: int
 
 
 # A variable is the number of its value, in the order in which values are computed.
@@ -36,43 +43,67 @@ Program = Callable[..., list[Any]]
 SHARDINGS = {"sharding", "out_sharding"}
 
 
+class _Step(NamedTuple):
+    """An equation, with the programs of its bodies, and with where its operands come from."""
+
+    equation: JaxprEqn
+    bodies: list[Program]
+    operands: list[Operand]
+
+
 def split_constants(program: ClosedJaxpr, constants: list[Any], lines: list[str]) -> Program:
     """Separates a jaxpr from its constants, which are appended to `constants`; `lines` describe the rest."""
-    numbers, steps = itertools.count(), []
+    numbers = itertools.count()
+    steps: list[_Step] = []
 
-    def constant(value: Any, aval: Any) -> Constant:
+    def record_constant(value: Any, aval: Any) -> Constant:
         # NumPy is used because the type of a JAX array may name the worker axis.
         is_extended = jnp.issubdtype(aval.dtype, jax.dtypes.extended)
         constants.append(value if is_extended else np.asarray(value, aval.dtype))
         return Constant(len(constants) - 1)
 
-    def record(equation: Any, operands: list[Operand]) -> list[int]:
-        kinds = [_kind(x) for x in (*equation.invars, *equation.outvars)]
-        lines.append(f"{name_of(equation)} {operands} {kinds} {_options(equation)}")
-        inner = [split_constants(x, constants, lines) for x, _ in bodies(equation, operands)]
-        steps.append((equation, inner, operands))
+    def record_equation(equation: JaxprEqn, operands: list[Operand]) -> list[int]:
+        types = [_describe_type(x) for x in (*equation.invars, *equation.outvars)]
+        lines.append(
+            f"{get_primitive_name(equation)} {operands} {types} {_describe_params(equation)}"
+        )
+        bodies = [
+            split_constants(body, constants, lines) for body, _ in list_bodies(equation, operands)
+        ]
+        steps.append(_Step(equation, bodies, operands))
         return [next(numbers) for _ in equation.outvars]
 
-    lines.append(f"given {[_kind(x) for x in (*program.jaxpr.constvars, *program.jaxpr.invars)]}")
-    results = interpret(program, [next(numbers) for _ in program.in_avals], record, constant)
+    input_types = [_describe_type(x) for x in (*program.jaxpr.constvars, *program.jaxpr.invars)]
+    lines.append(f"given {input_types}")
+    arguments = [next(numbers) for _ in program.in_avals]
+    results = interpret(program, arguments, record_equation, record_constant)
     lines.append(f"returns {results}")
-    return partial(_evaluate, steps, results)
+    return partial(_run_steps, steps, results)
 
 
-def _options(equation: Any) -> list[str]:
+def _describe_params(equation: JaxprEqn) -> list[str]:
     """Describes the parameters of an equation that matter when it is evaluated."""
-    name, params = name_of(equation), equation.params
+    name = get_primitive_name(equation)
+    params = equation.params
     if name in ANY_CALLS or name in CONTROL_FLOW:
-        names = "length", "reverse", "unroll", "cond_nconsts", "body_nconsts"
-        return [*map(str, map(params.get, names)), str(name == "scan" and scan_sizes(params))]
-    return [f"{key}={_described(x)}" for key, x in sorted(params.items()) if key not in SHARDINGS]
+        keys = ("length", "reverse", "unroll", "cond_nconsts", "body_nconsts")
+        descriptions = [str(params.get(key)) for key in keys]
+        if name == "scan":
+            descriptions.append(str(count_scan_operands(params)))
+        return descriptions
+    return [
+        f"{key}={_describe_value(x)}" for key, x in sorted(params.items()) if key not in SHARDINGS
+    ]
 
 
-def _kind(x: Any) -> str:
-    return f"{x.aval.dtype}{list(x.aval.shape)}" if hasattr(x.aval, "dtype") else str(x.aval)
+def _describe_type(atom: Atom) -> str:
+    if not hasattr(atom.aval, "dtype"):
+        return str(atom.aval)
+    aval = get_array_type(atom)
+    return f"{aval.dtype}{list(aval.shape)}"
 
 
-def _described(value: Any) -> str:
+def _describe_value(value: object) -> str:
     """A string that is equal for equal parameters. Functions appear with their address."""
     if isinstance(value, np.ndarray | jax.Array):
         return f"{value.dtype}{value.shape}{as_numpy(value).tobytes().hex()}"
@@ -81,39 +112,50 @@ def _described(value: Any) -> str:
     return repr(value)
 
 
-def _evaluate(steps: list[Any], results: list[Operand], constants: Any, *args: Any) -> list[Any]:
-    values = [*args]
+def _run_steps(
+    steps: list[_Step], results: list[Operand], constants: Sequence[Any], *args: Any
+) -> list[Any]:
+    values = list(args)
 
     def read(operand: Operand) -> Any:
-        return constants[operand.place] if isinstance(operand, Constant) else values[operand]
+        return constants[operand.position] if isinstance(operand, Constant) else values[operand]
 
-    for equation, inner, operands in steps:
-        values += _results(equation, [partial(x, constants) for x in inner], [*map(read, operands)])
-    return [*map(read, results)]
+    for step in steps:
+        bodies = [partial(body, constants) for body in step.bodies]
+        values += _apply_equation(step.equation, bodies, [read(x) for x in step.operands])
+    return [read(x) for x in results]
 
 
-def _results(equation: Any, inner: list[Any], operands: list[Any]) -> list[Any]:
-    name, primitive, params = name_of(equation), equation.primitive, equation.params
+def _apply_equation(
+    equation: JaxprEqn, bodies: Sequence[Callable[..., list[Any]]], operands: list[Any]
+) -> list[Any]:
+    name = get_primitive_name(equation)
+    params = equation.params
     if name in PLACEMENTS:
         return operands
     if name == "axis_index":
         return [jnp.int32(0)]
     if name == "scan":
-        return scan_of(params, inner[0], operands)
+        return run_scan(params, bodies[0], operands)
     if name == "while":
-        tested, fixed = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
+        condition, body = bodies
+        body_start = params["cond_nconsts"]
+        carry_start = body_start + params["body_nconsts"]
         return lax.while_loop(
-            lambda carry: inner[0](*operands[:tested], *carry)[0],
-            lambda carry: inner[1](*operands[tested:fixed], *carry),
-            operands[fixed:],
+            lambda carry: condition(*operands[:body_start], *carry)[0],
+            lambda carry: body(*operands[body_start:carry_start], *carry),
+            operands[carry_start:],
         )
     if name == "cond":
-        return lax.switch(jnp.asarray(operands[0], jnp.int32), inner, *operands[1:])
-    if params.get("prevent_cse") and params.get("differentiated"):
-        operands = [*lax.optimization_barrier(tuple(operands))]
-    if inner:
-        return inner[0](*operands)
+        return lax.switch(jnp.asarray(operands[0], jnp.int32), bodies, *operands[1:])
+
+    is_recomputation = params.get("prevent_cse") and params.get("differentiated")
+    if is_recomputation:
+        operands = list(lax.optimization_barrier(tuple(operands)))
+    if bodies:
+        return bodies[0](*operands)
+
     # The shardings name the worker axis.
-    options = {name: None if name in SHARDINGS else value for name, value in params.items()}
-    results = primitive.bind(*operands, **options)
-    return [*results] if primitive.multiple_results else [results]
+    params = {key: None if key in SHARDINGS else value for key, value in params.items()}
+    results = equation.primitive.bind(*operands, **params)
+    return list(results) if equation.primitive.multiple_results else [results]

@@ -1,4 +1,4 @@
-"""Digests of what a traced program computes, of arrays, and of functions that run on the host.
+"""Computes digests of traced programs, of arrays, and of functions that run on the host.
 
 The digest of a value in a jaxpr is made from its operation and the digests of its operands. So it does not
 depend on names, on the order of independent equations, on unused ones, or on where `jax.jit` was called.
@@ -21,11 +21,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.jaxprs import ClosedJaxpr
-from jaxdist.jaxprs.table import ANY_CALLS, name_of
-from jaxdist.jaxprs.traversal import closed, interpret, is_jaxpr, nested
+from jaxdist.jaxprs import AnyJaxpr, ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs.table import ANY_CALLS, get_primitive_name
+from jaxdist.jaxprs.traversal import close_jaxpr, interpret, is_jaxpr, list_nested_jaxprs
 from jaxdist.utils import package_versions
 from jaxdist.utils.keys import as_numpy
+
+# Increase this when the digests change, or the jaxpr that jaxdist traces for the same experiment.
+FORMAT = 5
 
 # Stored digests depend on the following sets, so they are not taken from `jaxprs/table.py`.
 # Primitives that return their operands unchanged, and casts, which do so if the type stays the same.
@@ -42,30 +45,31 @@ BLOCKS = 128
 WHOLE_EXAMPLES_BYTES = 2**30
 
 
-def of_texts(parts: Iterable[Any]) -> str:
+def digest_texts(parts: Iterable[Any]) -> str:
     """The digest of some values that have a stable text."""
     text = "\0".join(map(str, parts))
     return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=8).hexdigest()
 
 
-def on_host(x: Any) -> np.ndarray:
+def to_numpy(x: Any) -> np.ndarray:
     """Converts to NumPy. A random key gives its data, and an array that spans hosts gives nothing."""
     if isinstance(x, jax.Array) and not (x.is_fully_addressable or x.is_fully_replicated):
         return np.zeros(0)
     return as_numpy(x)
 
 
-def of_array(x: Any) -> str:
+def digest_array(x: Any) -> str:
     """The digest of the dtype, the shape and the values of an array.
 
-    >>> of_array(np.ones(3)) == of_array(np.ones(3)), of_array(np.ones(3)) == of_array(np.ones((3, 1)))
+    >>> ones = digest_array(np.ones(3))
+    >>> ones == digest_array(np.ones(3)), ones == digest_array(np.ones((3, 1)))
     (True, False)
     """
-    array = on_host(x)
+    array = to_numpy(x)
     digest = hashlib.sha256()
     for block in sample_blocks(array):
         digest.update(block.tobytes())
-    return of_texts([array.dtype, np.shape(x), digest.hexdigest()])
+    return digest_texts([array.dtype, np.shape(x), digest.hexdigest()])
 
 
 def sample_blocks(array: np.ndarray) -> list[np.ndarray]:
@@ -77,12 +81,12 @@ def sample_blocks(array: np.ndarray) -> list[np.ndarray]:
     return [array.flat[start : start + size] for start in starts]
 
 
-def of_all_values(arrays: Sequence[Any]) -> str | None:
+def checksum_arrays(arrays: Sequence[Any]) -> str | None:
     """A checksum of all values of some arrays; None if they are too large to be read at each start."""
     if sum(x.nbytes for x in arrays) > WHOLE_EXAMPLES_BYTES:
         return None
     checksum = 0
-    for array in map(on_host, arrays):
+    for array in map(to_numpy, arrays):
         rows = np.atleast_1d(array)
         rows_at_once = 1 + WHOLE_BYTES // max(rows[:1].nbytes, 1)
         for start in range(0, len(rows), rows_at_once):
@@ -90,7 +94,7 @@ def of_all_values(arrays: Sequence[Any]) -> str | None:
     return f"{checksum:08x}"
 
 
-def of_program(
+def digest_program(
     program: ClosedJaxpr,
     constants: Counter[float | str] | None = None,
     operations: set[str] | None = None,
@@ -107,20 +111,24 @@ def of_program(
       operations: collects the names of the primitives.
       left_out: the positions of the results that do not count.
 
-    >>> def digest(function): return of_program(jax.make_jaxpr(function)(1.0))
+    >>> def digest(function): return digest_program(jax.make_jaxpr(function)(1.0))
     >>> halves = digest(lambda x: x / 2)
     >>> halves == digest(jax.jit(lambda y: (jnp.sin(y), y / 2)[1])), halves == digest(lambda x: x / 3)
     (True, False)
     """
-    walk = _Walk(Counter() if constants is None else constants)
-    given = [of_texts([place, _type(x)]) for place, x in enumerate(program.in_avals)]
-    results = [x for place, x in enumerate(walk.results(program, given)) if place not in left_out]
+    digester = _Digester(Counter() if constants is None else constants)
+    arguments = [
+        digest_texts([index, _describe_type(x)]) for index, x in enumerate(program.in_avals)
+    ]
+    results = digester.digest_results(program, arguments)
     if operations is not None:
-        operations |= walk.operations
-    return of_texts([*results, *walk.writes])
+        operations |= digester.operations
+
+    counted_results = [digest for index, digest in enumerate(results) if index not in left_out]
+    return digest_texts([*counted_results, *digester.writes])
 
 
-class _Walk:
+class _Digester:
     """Computes digests in one pass over a jaxpr and its nested jaxprs."""
 
     def __init__(self, constants: Counter[float | str]) -> None:
@@ -129,129 +137,150 @@ class _Walk:
         # Equations on mutable arrays count even if they have no results.
         self.writes: list[str] = []
 
-    def results(self, program: Any, given: Sequence[str]) -> list[str]:
+    def digest_results(self, program: AnyJaxpr, arguments: Sequence[str]) -> list[str]:
         """Computes the digests of a program's results from the digests of its arguments."""
-        return interpret(program, given, self.equation, self.constant)
+        return interpret(program, arguments, self.digest_equation, self.digest_constant)
 
-    def constant(self, value: Any, aval: Any) -> str:
+    def digest_constant(self, value: Any, aval: Any) -> str:
         """The digest of a constant, which is the same for a scalar literal and an equal scalar array."""
-        if hasattr(aval, "inner_aval") or not hasattr(aval, "dtype"):
-            return _type(aval)
+        if _is_reference(aval) or not hasattr(aval, "dtype"):
+            return _describe_type(aval)
         if jnp.issubdtype(aval.dtype, jax.dtypes.extended):
-            return of_array(value)
-        array = on_host(value).astype(aval.dtype, copy=False)
+            return digest_array(value)
+
+        array = to_numpy(value).astype(aval.dtype, copy=False)
         if array.shape:
-            digest = of_array(array)
+            digest = digest_array(array)
             self.constants[digest] += 1
             return digest
-        if jnp.issubdtype(aval.dtype, jnp.integer):
-            self.constants[str(array.item())] += 1
-        elif jnp.issubdtype(aval.dtype, jnp.floating) and math.isfinite(array.item()):
-            self.constants[float(f"{abs(array.item()):.6g}")] += 1
-        return f"{array.dtype} {array.item()!r}"
 
-    def equation(self, equation: Any, operands: list[str]) -> list[str]:
+        number = array.item()
+        if jnp.issubdtype(aval.dtype, jnp.integer):
+            self.constants[str(number)] += 1
+        elif jnp.issubdtype(aval.dtype, jnp.floating) and math.isfinite(number):
+            self.constants[float(f"{abs(number):.6g}")] += 1
+        return f"{array.dtype} {number!r}"
+
+    def digest_equation(self, equation: JaxprEqn, operands: list[str]) -> list[str]:
         """The digests of an equation's results."""
-        name, params = name_of(equation), equation.params
-        types = [_type(x.aval) for x in equation.outvars]
-        if name in IDENTITIES or (
-            name in CASTS and types == [_type(x.aval) for x in equation.invars]
-        ):
+        name = get_primitive_name(equation)
+        result_types = [_describe_type(x.aval) for x in equation.outvars]
+        if name in IDENTITIES:
+            return operands
+        if name in CASTS and result_types == [_describe_type(x.aval) for x in equation.invars]:
             return operands
         if name in ANY_CALLS:
-            return self.results(nested(equation)[0], operands)
+            return self.digest_results(list_nested_jaxprs(equation)[0], operands)
         if name == "cond":
-            branches = [self.results(branch, operands[1:]) for branch in params["branches"]]
-            return [of_texts([name, operands[0], *each]) for each in zip(*branches, strict=True)]
-        options = [
-            f"{option}={self.option(value)}"
-            for option, value in sorted(params.items())
-            if option not in UNREAD and value is not None
-        ]
-        self.operations.add(name)
-        whole = of_texts([name, *operands, *options, *types])
-        if any(hasattr(x.aval, "inner_aval") for x in equation.invars):
-            self.writes.append(whole)
-        return [f"{whole}.{place}" for place in range(len(types))]
+            index, *inputs = operands
+            branches = [self.digest_results(x, inputs) for x in equation.params["branches"]]
+            return [
+                digest_texts([name, index, *results]) for results in zip(*branches, strict=True)
+            ]
 
-    def option(self, value: Any) -> str:
+        params = [
+            f"{key}={self.describe_param(value)}"
+            for key, value in sorted(equation.params.items())
+            if key not in UNREAD and value is not None
+        ]
+        digest = digest_texts([name, *operands, *params, *result_types])
+        self.operations.add(name)
+        if any(_is_reference(x.aval) for x in equation.invars):
+            self.writes.append(digest)
+        return [f"{digest}.{index}" for index in range(len(result_types))]
+
+    def describe_param(self, value: Any) -> str:
         """Describes an equation's parameter as a string without memory addresses."""
         if is_jaxpr(value):
-            inputs = closed(value).in_avals
-            given = [f"argument {place} {_type(x)}" for place, x in enumerate(inputs)]
-            return of_texts(self.results(value, given))
+            inputs = close_jaxpr(value).in_avals
+            arguments = [f"argument {index} {_describe_type(x)}" for index, x in enumerate(inputs)]
+            return digest_texts(self.digest_results(value, arguments))
         if hasattr(value, "callback_func"):
-            return of_function(value.callback_func)
+            return digest_function(value.callback_func)
         if hasattr(value, "random_bits"):  # This is a PRNG implementation.
             return value.name
         if isinstance(value, tuple | list):
-            return f"({', '.join(map(self.option, value))})"
+            return f"({', '.join(map(self.describe_param, value))})"
         if isinstance(value, np.ndarray | jax.Array):
-            return of_array(value)
-        return value.name if isinstance(value, enum.Enum) else ADDRESS.sub("", str(value))
+            return digest_array(value)
+        if isinstance(value, enum.Enum):
+            return value.name
+        return ADDRESS.sub("", str(value))
 
 
-def _type(x: Any) -> str:
-    return f"{getattr(x, 'dtype', '')}{getattr(x, 'shape', '')}"
+def _describe_type(aval: object) -> str:
+    return f"{getattr(aval, 'dtype', '')}{getattr(aval, 'shape', '')}"
 
 
-def of_function(function: Any) -> str:
+def _is_reference(aval: object) -> bool:
+    """Whether this is the type of a mutable array, a `jax.Ref`."""
+    return hasattr(aval, "inner_aval")
+
+
+def digest_function(function: Any) -> str:
     """The digest of a function that cannot be traced: its instructions, and the constants that it names.
 
     Functions that it calls are included if they are in its module or its closure. Mutable objects are left
     out.
 
     >>> def scaled(by): return lambda x: by * x
-    >>> of_function(scaled(2)) == of_function(scaled(2)), of_function(scaled(2)) == of_function(scaled(3))
+    >>> doubles = digest_function(scaled(2))
+    >>> doubles == digest_function(scaled(2)), doubles == digest_function(scaled(3))
     (True, False)
     """
-    return of_texts(_parts(function, set()))
+    return digest_texts(_walk_value(function, set()))
 
 
-def _parts(value: Any, seen: set[int]) -> Iterator[Any]:
+def _walk_value(value: object, seen: set[int]) -> Iterator[object]:
+    """Yields what identifies a constant or a function; `seen` has the ids of the visited functions."""
     if value is None or isinstance(value, int | float | str | bytes):
         yield repr(value)
     elif isinstance(value, tuple):
         for part in value:
-            yield from _parts(part, seen)
+            yield from _walk_value(part, seen)
     elif isinstance(value, functools.partial):
-        yield from _parts((value.func, value.args, *sorted(value.keywords.items())), seen)
+        yield from _walk_value((value.func, value.args, *sorted(value.keywords.items())), seen)
     elif isinstance(value, MethodType):
-        yield from _parts(value.__func__, seen)
+        yield from _walk_value(value.__func__, seen)
     elif isinstance(value, FunctionType) and id(value) not in seen:
         seen.add(id(value))
         # The library's own code changes with its version, and not with the user's edits.
         if (value.__module__ or "").startswith("jaxdist."):
             yield value.__qualname__
         else:
-            yield from _instructions(value.__code__, value.__globals__, seen)
-        yield from _parts((value.__defaults__, *(value.__kwdefaults__ or {}).values()), seen)
+            yield from _walk_instructions(value.__code__, value.__globals__, seen)
+        keyword_defaults = value.__kwdefaults__ or {}
+        yield from _walk_value((value.__defaults__, *keyword_defaults.values()), seen)
         for cell in value.__closure__ or ():
             with contextlib.suppress(ValueError):  # The variable has no value yet.
-                yield from _parts(cell.cell_contents, seen)
+                yield from _walk_value(cell.cell_contents, seen)
 
 
-def _instructions(code: CodeType, names: Mapping[str, Any], seen: set[int]) -> Iterator[Any]:
+def _walk_instructions(
+    code: CodeType, module_globals: Mapping[str, Any], seen: set[int]
+) -> Iterator[object]:
+    """Yields the bytecode of a function, and what identifies the globals that it uses."""
     for instruction in dis.get_instructions(code):
-        name, value = instruction.opname, instruction.argval
-        if name == "NOP" or instruction.opcode == dis.EXTENDED_ARG:
+        if instruction.opname == "NOP" or instruction.opcode == dis.EXTENDED_ARG:
             continue
-        yield name
-        if isinstance(value, CodeType):
-            yield from _instructions(value, names, seen)
+        yield instruction.opname
+
+        argument = instruction.argval
+        if isinstance(argument, CodeType):
+            yield from _walk_instructions(argument, module_globals, seen)
         elif instruction.opcode in (*dis.haslocal, *dis.hasfree):
-            yield instruction.arg  # the name of a variable does not count
+            yield instruction.arg  # The name of a variable does not count.
         elif instruction.opcode not in dis.hasjrel:
-            yield sorted(map(repr, value)) if isinstance(value, frozenset) else repr(value)
-        held = names.get(str(value)) if name.endswith("GLOBAL") else None
-        if held is not None and getattr(held, "__globals__", names) is names:
-            yield from _parts(held, seen)
+            yield sorted(map(repr, argument)) if isinstance(argument, frozenset) else repr(argument)
+
+        if instruction.opname.endswith("GLOBAL"):
+            value = module_globals.get(str(argument))
+            is_imported = getattr(value, "__globals__", module_globals) is not module_globals
+            if value is not None and not is_imported:
+                yield from _walk_value(value, seen)
 
 
-FORMAT = 5  # increase it when the digests change, or the jaxpr that jaxdist traces for the same experiment
-
-
-def versions() -> dict[str, Any]:
+def collect_versions() -> dict[str, Any]:
     """The library versions, backend and fingerprint format, all of which can change a jaxpr."""
     return {
         **package_versions.environment_versions(),
@@ -260,7 +289,7 @@ def versions() -> dict[str, Any]:
     }
 
 
-def shapes_text(params: Any) -> str:
+def describe_shapes(params: Any) -> str:
     """A short text that identifies the names, shapes and dtypes of parameters."""
     leaves = jax.tree_util.tree_leaves_with_path(params)
     text = " ".join(f"{jax.tree_util.keystr(path)} {x.dtype}{x.shape}" for path, x in leaves)

@@ -10,8 +10,9 @@ import numpy as np
 from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 
-from jaxdist.jaxprs.table import CALLS, name_of, scan_sizes
-from jaxdist.jaxprs.traversal import interpret, nested
+from jaxdist.jaxprs import Atom, JaxprEqn, Var, get_array_type
+from jaxdist.jaxprs.table import CALLS, count_scan_operands, get_primitive_name
+from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs
 from jaxdist.utils import compat
 
 
@@ -33,167 +34,214 @@ class Cut(NamedTuple):
         return [jnp.asarray(x) for x in results]
 
 
-def rebuilt(program: ClosedJaxpr, **fields: Any) -> ClosedJaxpr:
+def replace_fields(program: ClosedJaxpr, **fields: Any) -> ClosedJaxpr:
     """A jaxpr with other arguments, results or equations."""
-    names = program.jaxpr.debug_info.with_unknown_names()
-    return ClosedJaxpr(program.jaxpr.replace(**fields, debug_info=names), program.consts)
+    debug_info = program.jaxpr.debug_info.with_unknown_names()
+    return ClosedJaxpr(program.jaxpr.replace(**fields, debug_info=debug_info), program.consts)
 
 
-def opened(
-    program: ClosedJaxpr, variables: Sequence[Any], results: Sequence[Any] = ()
+def expose_variables(
+    program: ClosedJaxpr, variables: Sequence[Var], results: Sequence[Atom] = ()
 ) -> ClosedJaxpr:
     """A jaxpr that takes some variables last instead of computing them, and returns further results."""
-    jaxpr, given = program.jaxpr, {*variables}
-    rest = [x for x in jaxpr.eqns if not given.intersection(x.outvars)]
-    invars, outvars = [*jaxpr.invars, *variables], [*jaxpr.outvars, *results]
-    return rebuilt(program, invars=invars, outvars=outvars, eqns=rest)
+    jaxpr = program.jaxpr
+    new_arguments = set(variables)
+    return replace_fields(
+        program,
+        invars=[*jaxpr.invars, *variables],
+        outvars=[*jaxpr.outvars, *results],
+        eqns=[equation for equation in jaxpr.eqns if new_arguments.isdisjoint(equation.outvars)],
+    )
 
 
-def run_equation(program: ClosedJaxpr, equation: Any, operands: Sequence[Any]) -> list[Any]:
+def run_equation(program: ClosedJaxpr, equation: JaxprEqn, operands: Sequence[Any]) -> list[Any]:
     """Evaluates one equation of a jaxpr, in the name scope and the context in which it was traced."""
-    given = {
-        x: y for x, y in zip(equation.invars, operands, strict=True) if not isinstance(x, Literal)
+    arguments = {
+        atom: value
+        for atom, value in zip(equation.invars, operands, strict=True)
+        if not isinstance(atom, Literal)
     }
-    names = program.jaxpr.debug_info.with_unknown_names()
-    single = Jaxpr([], [*given], equation.outvars, [equation], equation.effects, names)
-    return jaxpr_as_fun(ClosedJaxpr(single, []))(*given.values())
+    debug_info = program.jaxpr.debug_info.with_unknown_names()
+    jaxpr = Jaxpr([], list(arguments), equation.outvars, [equation], equation.effects, debug_info)
+    return jaxpr_as_fun(ClosedJaxpr(jaxpr, []))(*arguments.values())
 
 
-def equation_of(function: Callable[..., Any], *operands: Any) -> Any:
+def trace_equation(function: Callable[..., Any], *operands: Any) -> Any:
     """The equation to which a function is traced, such as a jitted one; None if there are several."""
     first, *others = jax.make_jaxpr(function)(*operands).eqns
     return None if others else first
 
 
-def shapes_of(variables: Sequence[Any]) -> list[jax.ShapeDtypeStruct]:
+def list_shapes(atoms: Sequence[Atom]) -> list[jax.ShapeDtypeStruct]:
     """The types of variables, without their shardings."""
-    avals = (x.aval for x in variables)
+    avals = map(get_array_type, atoms)
     return [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in avals]
 
 
-def pruned(
+def remove_dead_code(
     program: ClosedJaxpr, wanted: Sequence[bool] | None = None
 ) -> tuple[ClosedJaxpr, list[bool]]:
     """Dead code elimination: a jaxpr with only the wanted results, and which arguments it still takes.
 
     >>> program = jax.make_jaxpr(lambda x, y: (2 * x, x * y))(1.0, 2.0)
-    >>> smaller, needed = pruned(program, [True, False])
+    >>> smaller, needed = remove_dead_code(program, [True, False])
     >>> len(program.eqns), len(smaller.eqns), needed
     (2, 1, [True, False])
     """
-    wanted = [True] * len(program.out_avals) if wanted is None else wanted
-    if (dce := compat.dce_jaxpr()) is None:
-        return _simple_dce(program, wanted)
-    jaxpr, needed = dce(program.jaxpr, [*wanted])
+    if wanted is None:
+        wanted = [True] * len(program.out_avals)
+    dce_jaxpr = compat.dce_jaxpr()
+    if dce_jaxpr is None:
+        return _remove_dead_equations(program, wanted)
+    jaxpr, needed = dce_jaxpr(program.jaxpr, list(wanted))
     return ClosedJaxpr(jaxpr, program.consts), needed
 
 
-def _simple_dce(program: ClosedJaxpr, wanted: Sequence[bool]) -> tuple[Any, list[bool]]:
+def _remove_dead_equations(
+    program: ClosedJaxpr, wanted: Sequence[bool]
+) -> tuple[ClosedJaxpr, list[bool]]:
     """Dead code elimination that looks inside of `jax.jit`, and keeps or drops other equations whole."""
     jaxpr = program.jaxpr
-    results = [*compress(jaxpr.outvars, wanted)]
-    live, kept = {x for x in results if not isinstance(x, Literal)}, []
+    results = list(compress(jaxpr.outvars, wanted))
+    live = {x for x in results if not isinstance(x, Literal)}
+    equations = []
     for equation in reversed(jaxpr.eqns):
-        if equation.effects or live.intersection(equation.outvars):
-            if equation.primitive.name == "jit":
-                equation = _pruned_jit(equation, [x in live for x in equation.outvars])
-            kept.append(equation)
-            live.update(x for x in equation.invars if not isinstance(x, Literal))
+        if not equation.effects and live.isdisjoint(equation.outvars):
+            continue
+        if equation.primitive.name == "jit":
+            equation = _remove_dead_results(equation, [x in live for x in equation.outvars])
+        equations.append(equation)
+        live.update(x for x in equation.invars if not isinstance(x, Literal))
+    equations.reverse()
+
     needed = [x in live for x in jaxpr.invars]
-    given = [*compress(jaxpr.invars, needed)]
-    return rebuilt(program, invars=given, outvars=results, eqns=kept[::-1]), needed
+    arguments = list(compress(jaxpr.invars, needed))
+    return replace_fields(program, invars=arguments, outvars=results, eqns=equations), needed
 
 
-def _pruned_jit(equation: Any, wanted: Sequence[bool]) -> Any:
+def _remove_dead_results(equation: JaxprEqn, wanted: Sequence[bool]) -> JaxprEqn:
     """A call of `jax.jit` with only these results. optax has calls that span all leaves of a tree."""
-    inner, needed = pruned(equation.params["jaxpr"], wanted)
-    params = {**equation.params, "jaxpr": inner}
-    for name in ("in_shardings", "in_layouts", "donated_invars", "out_shardings", "out_layouts"):
-        params[name] = tuple(compress(params[name], wanted if name.startswith("out") else needed))
-    operands, results = [*compress(equation.invars, needed)], [*compress(equation.outvars, wanted)]
-    return equation.replace(invars=operands, outvars=results, params=params)
+    body, needed = remove_dead_code(equation.params["jaxpr"], wanted)
+    params = {**equation.params, "jaxpr": body}
+    for name in ("in_shardings", "in_layouts", "donated_invars"):
+        params[name] = tuple(compress(params[name], needed))
+    for name in ("out_shardings", "out_layouts"):
+        params[name] = tuple(compress(params[name], wanted))
+    return equation.replace(
+        invars=list(compress(equation.invars, needed)),
+        outvars=list(compress(equation.outvars, wanted)),
+        params=params,
+    )
 
 
-def with_equations(program: Any, change: Callable[[Sequence[Any]], list[Any]]) -> Any:
+def replace_equations(program: Any, change: Callable[[Sequence[JaxprEqn]], list[JaxprEqn]]) -> Any:
     """Replaces the equations of a jaxpr, closed or not, by `change(equations)`."""
     inner = getattr(program, "jaxpr", program)
-    if inner is not program:  # a ClosedJaxpr, which wraps a Jaxpr before JAX 0.11
-        return program.replace(jaxpr=with_equations(inner, change))
+    if inner is not program:  # Before JAX 0.11, a ClosedJaxpr wraps a Jaxpr.
+        return program.replace(jaxpr=replace_equations(inner, change))
     return program.replace(eqns=change(program.eqns))
 
 
-def slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
+def make_slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
     """Returns `cut(results)`, which slices the jaxpr in time proportional to the slice, not to the whole."""
     jaxpr = program.jaxpr
-    makers = {x: i for i, equation in enumerate(jaxpr.eqns) for x in equation.outvars}
-    places = {x: i for i, x in enumerate(jaxpr.invars)}
+    producers = {x: index for index, equation in enumerate(jaxpr.eqns) for x in equation.outvars}
+    positions = {x: index for index, x in enumerate(jaxpr.invars)}
 
     def cut(results: Sequence[int]) -> Cut:
-        ends = [jaxpr.outvars[i] for i in sorted(results)]
-        needed, read, waiting = set(), set(), [*ends]
-        while waiting:
-            if isinstance(x := waiting.pop(), Literal):
+        outvars = [jaxpr.outvars[index] for index in sorted(results)]
+        needed_equations: set[int] = set()
+        needed_arguments: set[int] = set()
+        pending = list(outvars)
+        while pending:
+            atom = pending.pop()
+            if isinstance(atom, Literal):
                 continue
-            if x in places:
-                read.add(places[x])
-            elif x in makers and makers[x] not in needed:
-                needed.add(makers[x])
-                waiting += jaxpr.eqns[makers[x]].invars
-        given, kept = (
-            [jaxpr.invars[i] for i in sorted(read)],
-            [jaxpr.eqns[i] for i in sorted(needed)],
+            if atom in positions:
+                needed_arguments.add(positions[atom])
+            elif atom in producers and producers[atom] not in needed_equations:
+                needed_equations.add(producers[atom])
+                pending += jaxpr.eqns[producers[atom]].invars
+
+        reads = sorted(needed_arguments)
+        sliced = replace_fields(
+            program,
+            invars=[jaxpr.invars[index] for index in reads],
+            outvars=outvars,
+            eqns=[jaxpr.eqns[index] for index in sorted(needed_equations)],
         )
-        smaller, used = pruned(rebuilt(program, invars=given, outvars=ends, eqns=kept))
-        return Cut(smaller, [*compress(sorted(read), used)])
+        # A call in the slice may still compute results that only the rest of the jaxpr needs.
+        sliced, is_read = remove_dead_code(sliced)
+        return Cut(sliced, list(compress(reads, is_read)))
 
     return cut
 
 
-def inlined(program: ClosedJaxpr, is_chosen: Callable[[Any], bool]) -> ClosedJaxpr:
+def inline_calls(program: ClosedJaxpr, is_chosen: Callable[[JaxprEqn], bool]) -> ClosedJaxpr:
     """Inlines all calls of a jaxpr, and deduplicates equal operations on scalars.
 
     Conditionals for which `is_chosen(equation)` is true compute all their branches, and select the results.
     """
-    done: dict[tuple[Any, ...], Any] = {}
+    # The operands are kept with each result, so that no other object gets their ids.
+    scalar_results: dict[tuple[Any, ...], tuple[Any, list[Any]]] = {}
 
-    def run(program: ClosedJaxpr, *arguments: Any) -> list[Any]:
-        return interpret(program, arguments, apply, lambda x, _: x)
+    def run(body: ClosedJaxpr, *arguments: Any) -> list[Any]:
+        return interpret(body, arguments, apply, lambda value, _: value)
 
-    def apply(equation: Any, operands: list[Any]) -> Sequence[Any]:
-        primitive, params = equation.primitive, equation.params
+    def apply(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
+        primitive = equation.primitive
+        params = equation.params
         # `execution/rewrites/newton_schulz.py` finds the iterations of Muon by the name of their call.
-        if name_of(equation) in CALLS and params.get("name") != "newton_schulz":
-            return run(nested(equation)[0], *operands)
+        if get_primitive_name(equation) in CALLS and params.get("name") != "newton_schulz":
+            return run(list_nested_jaxprs(equation)[0], *operands)
         if primitive.name == "cond" and is_chosen(equation):
-            ends = [run(branch, *operands[1:]) for branch in params["branches"]]
-            return [lax.select_n(operands[0], *x) for x in zip(*ends, strict=True)]
+            index, *inputs = operands
+            branches = [run(branch, *inputs) for branch in params["branches"]]
+            return [lax.select_n(index, *results) for results in zip(*branches, strict=True)]
         if primitive.multiple_results:
             return primitive.bind(*operands, **params)
-        if equation.effects or any(x.aval.shape for x in (*equation.invars, *equation.outvars)):
+        atoms = (*equation.invars, *equation.outvars)
+        if equation.effects or any(get_array_type(x).shape for x in atoms):
             return [primitive.bind(*operands, **params)]
-        given = [
-            (atom.aval, np.asarray(x).tobytes()) if isinstance(atom, Literal) else id(x)
-            for atom, x in zip(equation.invars, operands, strict=True)
-        ]
-        key = primitive, str(params), *given
-        if key not in done:  # the operands are kept so that no other object gets their ids
-            done[key] = primitive.bind(*operands, **params), operands
-        return done[key][:1]
 
-    return jax.make_jaxpr(lambda *given: run(program, *given))(*shapes_of(program.jaxpr.invars))
+        key = _identify_operation(equation, operands)
+        if key not in scalar_results:
+            scalar_results[key] = (primitive.bind(*operands, **params), operands)
+        result, _ = scalar_results[key]
+        return [result]
+
+    shapes = list_shapes(program.jaxpr.invars)
+    return jax.make_jaxpr(lambda *arguments: run(program, *arguments))(*shapes)
 
 
-def scan_of(
-    options: Mapping[str, Any], body: Callable[..., list[Any]], operands: Sequence[Any]
+def _identify_operation(equation: JaxprEqn, operands: Sequence[Any]) -> tuple[Any, ...]:
+    """A key that is equal for the same operation on the same tracers and on equal literals."""
+    identities = [
+        (atom.aval, np.asarray(value).tobytes()) if isinstance(atom, Literal) else id(value)
+        for atom, value in zip(equation.invars, operands, strict=True)
+    ]
+    return (equation.primitive, str(equation.params), *identities)
+
+
+def run_scan(
+    params: Mapping[str, Any], body: Callable[..., list[Any]], operands: Sequence[Any]
 ) -> list[Any]:
     """Runs a scan with these parameters and operands, but with another body."""
-    fixed, carried = scan_sizes(options)
+    constant_count, carry_count = count_scan_operands(params)
+    constants = operands[:constant_count]
+    initial_carry = list(operands[constant_count : constant_count + carry_count])
+    stacked_inputs = list(operands[constant_count + carry_count :])
 
-    def step(carry: list[Any], xs: list[Any]) -> tuple[list[Any], list[Any]]:
-        results = body(*operands[:fixed], *carry, *xs)
-        return results[:carried], results[carried:]
+    def step(carry: list[Any], inputs: list[Any]) -> tuple[list[Any], list[Any]]:
+        results = body(*constants, *carry, *inputs)
+        return results[:carry_count], results[carry_count:]
 
-    first, over = [*operands[fixed : fixed + carried]], [*operands[fixed + carried :]]
-    how = options["length"], options["reverse"], options.get("unroll", 1)
-    carry, stacked = lax.scan(step, first, over, *how)
-    return [*carry, *stacked]
+    carry, stacked_outputs = lax.scan(
+        step,
+        initial_carry,
+        stacked_inputs,
+        length=params["length"],
+        reverse=params["reverse"],
+        unroll=params.get("unroll", 1),
+    )
+    return [*carry, *stacked_outputs]

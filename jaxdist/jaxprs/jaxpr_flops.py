@@ -6,13 +6,14 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.jaxprs.traversal import equations, nested
+from jaxdist.jaxprs import AnyJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs.traversal import list_nested_jaxprs, walk_equations
 
 # JAX's name scope for what `jax.checkpoint` recomputes.
 REPEATED = "rematted_computation"
 
 
-def flops(traced: Any) -> int:
+def flops(traced: AnyJaxpr) -> int:
     """The floating-point operations of matrix products and convolutions; a multiply-add counts as two.
 
     The body of a scan counts once per iteration. Of a conditional, only the most expensive branch counts.
@@ -29,32 +30,34 @@ def flops(traced: Any) -> int:
       >>> flops(jax.make_jaxpr(function)(jnp.ones((4, 8)), jnp.ones((3, 8, 8)))) == 3 * 2 * 4 * 8 * 8
       True
     """
-    return sum(map(count_equation_flops, equations(traced, None)))
+    return sum(map(count_equation_flops, walk_equations(traced, None)))
 
 
-def count_equation_flops(equation: Any) -> int:
+def count_equation_flops(equation: JaxprEqn) -> int:
     """The `flops` of one equation, with all that it calls."""
-    name, params = equation.primitive.name, equation.params
+    name = equation.primitive.name
     if REPEATED in str(equation.source_info.name_stack):
         return 0
     if name in ("dot_general", "conv_general_dilated"):
         return count_product_flops(equation)
     if name == "cond":
-        return max(map(flops, params["branches"]))
-    times = params["length"] if name == "scan" else 1
-    return times * sum(map(flops, nested(equation)))
+        return max(map(flops, equation.params["branches"]))
+    iterations = equation.params["length"] if name == "scan" else 1
+    return iterations * sum(map(flops, list_nested_jaxprs(equation)))
 
 
-def count_product_flops(equation: Any) -> int:
+def count_product_flops(equation: JaxprEqn) -> int:
     """The FLOPs of a matrix product or a convolution. Products with padding do not count."""
-    name, params = equation.primitive.name, equation.params
-    if name == "dot_general":
+    params = equation.params
+    inputs, kernel = (get_array_type(x).shape for x in equation.invars)
+    output = get_array_type(equation.outvars[0]).shape
+    if equation.primitive.name == "dot_general":
         (contracted, _), _ = params["dimension_numbers"]
-        left = equation.invars[0].aval.shape
-        return 2 * equation.outvars[0].aval.size * math.prod(left[axis] for axis in contracted)
-    inputs, kernel, output = (x.aval.shape for x in (*equation.invars, *equation.outvars))
-    left, right, result = params["dimension_numbers"]
-    count = 2 * output[result[0]] * output[result[1]] * kernel[right[1]]
+        return 2 * math.prod(output) * math.prod(inputs[axis] for axis in contracted)
+
+    # The axes begin with examples and channels, and those of a kernel with outputs and inputs.
+    input_axes, kernel_axes, output_axes = params["dimension_numbers"]
+    count = 2 * output[output_axes[0]] * output[output_axes[1]] * kernel[kernel_axes[1]]
     for i, (before, after) in enumerate(params["padding"]):
         window = {
             "stride": params["window_strides"][i],
@@ -63,7 +66,10 @@ def count_product_flops(equation: Any) -> int:
             "pad": f"{before}_{after}",
         }
         count *= count_products(
-            inputs[left[2 + i]], kernel[right[2 + i]], output[result[2 + i]], window
+            inputs[input_axes[2 + i]],
+            kernel[kernel_axes[2 + i]],
+            output[output_axes[2 + i]],
+            window,
         )
     return count
 
@@ -77,7 +83,12 @@ def count_products(length: int, taps: int, outputs: int, window: Mapping[str, An
     >>> count_products(4, 3, 4, {"pad": "1_1"})  # twelve, minus one at each end
     10
     """
-    stride, gap, apart = (int(window.get(x, 1)) for x in ("stride", "lhs_dilate", "rhs_dilate"))
-    before = int(window.get("pad", "0_0").split("_")[0])
-    reached = stride * np.arange(outputs)[:, None] + apart * np.arange(taps) - before
-    return int(np.sum((reached >= 0) & (reached <= gap * (length - 1)) & (reached % gap == 0)))
+    stride = int(window.get("stride", 1))
+    input_dilation = int(window.get("lhs_dilate", 1))
+    kernel_dilation = int(window.get("rhs_dilate", 1))
+    padding = int(window.get("pad", "0_0").split("_")[0])
+
+    # These are the positions in the dilated input that each tap reads for each output.
+    positions = stride * np.arange(outputs)[:, None] + kernel_dilation * np.arange(taps) - padding
+    is_inside = (positions >= 0) & (positions <= input_dilation * (length - 1))
+    return int(np.sum(is_inside & (positions % input_dilation == 0)))

@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
+from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn
 from jaxdist.jaxprs.editing import run_equation
 from jaxdist.jaxprs.questions import JAX_FOLDER, OWN_FOLDER
-from jaxdist.jaxprs.table import CALLS, HOST_CALLS, name_of
-from jaxdist.jaxprs.traversal import bodies, interpret
+from jaxdist.jaxprs.table import CALLS, HOST_CALLS, get_primitive_name
+from jaxdist.jaxprs.traversal import interpret, list_bodies
 
 LIBRARY_FOLDERS = (OWN_FOLDER, sysconfig.get_path("stdlib"))
 ENGINE_FOLDER = f"{OWN_FOLDER}execution"
@@ -42,7 +43,7 @@ def track_argument(array: Any, name: str) -> Tracked:
     return Tracked(array, f"{name} holds {_format_value(array, index)}{position}")
 
 
-def run_tracked(program: Any, arguments: Sequence[Tracked]) -> list[Tracked]:
+def run_tracked(program: ClosedJaxpr, arguments: Sequence[Tracked]) -> list[Tracked]:
     """Evaluates a jaxpr, without its prints, and returns each result with its origin."""
     return interpret(program, arguments, partial(_apply, program), lambda x, _: Tracked(x))
 
@@ -59,20 +60,20 @@ def find_non_finite(array: Any) -> tuple[int, ...] | None:
     return tuple(map(int, np.unravel_index(np.argmax(is_wanted), values.shape)))
 
 
-def _apply(program: Any, equation: Any, operands: list[Tracked]) -> list[Tracked]:
-    name = name_of(equation)
+def _apply(program: ClosedJaxpr, equation: JaxprEqn, operands: list[Tracked]) -> list[Tracked]:
+    name = get_primitive_name(equation)
     if name in HOST_CALLS and not equation.outvars:
         return []
     if name in CALLS:
-        return run_tracked(*bodies(equation, operands)[0])
+        return run_tracked(*list_bodies(equation, operands)[0])
     if name == "cond":
-        return run_tracked(*bodies(equation, operands)[int(operands[0].array)])
+        return run_tracked(*list_bodies(equation, operands)[int(operands[0].array)])
 
     results = run_equation(program, equation, [operand.array for operand in operands])
     return [Tracked(result, _find_origin(equation, operands, result)) for result in results]
 
 
-def _find_origin(equation: Any, operands: Sequence[Tracked], result: Any) -> str:
+def _find_origin(equation: JaxprEqn, operands: Sequence[Tracked], result: Any) -> str:
     index = find_non_finite(result)
     if index is None:
         return ""
@@ -90,7 +91,9 @@ def _find_origin(equation: Any, operands: Sequence[Tracked], result: Any) -> str
             return suspect.origin
 
     shown = [_describe_operand(operand.array, np.shape(result), index) for operand in operands[:4]]
-    origin = f"{name_of(equation)}({', '.join(shown)}) gives {_format_value(result, index)}"
+    origin = (
+        f"{get_primitive_name(equation)}({', '.join(shown)}) gives {_format_value(result, index)}"
+    )
     if result.dtype == np.float16 and np.isinf(np.asarray(result)[index]):
         origin += " in float16, which ends at 65504,"
     origin += _describe_source(equation)
@@ -109,7 +112,7 @@ def _describe_operand(array: Any, result_shape: tuple[int, ...], index: tuple[in
     return f"values up to {float(np.abs(np.asarray(array)).max(initial=0)):.4g}"
 
 
-def _describe_source(equation: Any) -> str:
+def _describe_source(equation: JaxprEqn) -> str:
     """Names the line of the loss that an equation comes from; a line of the user rather than a library's."""
     traceback = equation.source_info.traceback
     frames = []

@@ -3,13 +3,13 @@
 import enum
 import os
 from collections.abc import Callable
-from typing import Any
 
 import jax
 import jax.numpy as jnp
 
-from jaxdist.jaxprs.table import DRAWS, HOST_CALLS, KERNELS, is_known, name_of
-from jaxdist.jaxprs.traversal import equations, nested
+from jaxdist.jaxprs import AnyJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs.table import DRAWS, HOST_CALLS, KERNELS, get_primitive_name, is_known
+from jaxdist.jaxprs.traversal import list_nested_jaxprs, walk_equations
 
 JAX_FOLDER = os.path.dirname(jax.__file__) + os.sep
 OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
@@ -18,67 +18,81 @@ OWN_FOLDER = os.path.dirname(os.path.dirname(__file__)) + os.sep
 class Answer(enum.Enum):
     """An answer has no truth value, so that each caller has to decide what an unknown one means."""
 
-    NO, UNKNOWN, YES = range(3)
+    NO = 0
+    UNKNOWN = 1
+    YES = 2
 
     def __bool__(self) -> bool:
         raise AssertionError("compare an Answer with Answer.YES or Answer.NO")
 
 
-def _has_derivative(equation: Any) -> bool:
+def _has_derivative(equation: JaxprEqn) -> bool:
     return any(
         jnp.issubdtype(getattr(x.aval, "dtype", float), jnp.inexact) for x in equation.outvars
     )
 
 
 def contains(
-    program: Any, is_one: Callable[[Any], Any], may_hide: Callable[[Any], Any] = _has_derivative
+    program: AnyJaxpr,
+    matches: Callable[[JaxprEqn], object],
+    may_hide: Callable[[JaxprEqn], object] = _has_derivative,
 ) -> Answer:
-    """Whether a jaxpr has such an equation; `may_hide` says whether an unknown one could stand for it."""
-    if any(map(is_one, equations(program))):
+    """Whether an equation of a jaxpr matches; `may_hide` says whether an unknown one could stand for it."""
+    if any(matches(equation) for equation in walk_equations(program)):
         return Answer.YES
-    outside = equations(program, lambda x: not name_of(x).startswith(KERNELS))
-    return Answer.UNKNOWN if any(not is_known(x) and may_hide(x) for x in outside) else Answer.NO
+
+    outside_kernels = walk_equations(
+        program, lambda x: not get_primitive_name(x).startswith(KERNELS)
+    )
+    if any(not is_known(equation) and may_hide(equation) for equation in outside_kernels):
+        return Answer.UNKNOWN
+    return Answer.NO
 
 
-def has_nonlinear_gradient(program: Any) -> Answer:
+def has_nonlinear_gradient(program: AnyJaxpr) -> Answer:
     """Whether the gradient of a mean of this loss over workers can differ from the mean of their gradients.
 
     A `jax.custom_vjp` may clip or quantize what it is given. In dtypes with less range than float32, the
     smaller cotangents of a mean may underflow.
     """
 
-    def is_one(equation: Any) -> bool:
-        kinds = (x.aval.dtype for x in equation.outvars if hasattr(x.aval, "dtype"))
-        is_narrow = any(
-            jnp.issubdtype(x, jnp.floating) and jnp.finfo(x).minexp > -126 for x in kinds
-        )
-        return is_narrow or name_of(equation) == "custom_vjp_call"
+    def is_nonlinear(equation: JaxprEqn) -> bool:
+        dtypes = (get_array_type(x).dtype for x in equation.outvars if hasattr(x.aval, "dtype"))
+        has_narrow_result = any(_has_less_range_than_float32(dtype) for dtype in dtypes)
+        return has_narrow_result or get_primitive_name(equation) == "custom_vjp_call"
 
-    return contains(program, is_one)
+    return contains(program, is_nonlinear)
 
 
-def has_custom_derivative(program: Any, trusted: str = JAX_FOLDER) -> Answer:
+def _has_less_range_than_float32(dtype: jnp.dtype) -> bool:
+    is_floating = jnp.issubdtype(dtype, jnp.floating)
+    return is_floating and jnp.finfo(dtype).minexp > jnp.finfo(jnp.float32).minexp
+
+
+def has_custom_derivative(program: AnyJaxpr, trusted: str = JAX_FOLDER) -> Answer:
     """Whether a jaxpr has a custom derivative from outside JAX and the `trusted` folder."""
 
-    def is_one(equation: Any) -> bool:
-        return name_of(equation).startswith(("custom_vjp", "custom_jvp")) and not all(
-            str(x.jaxpr.debug_info.func_filename).startswith((JAX_FOLDER, trusted))
-            for x in nested(equation)
-        )
+    def is_custom(equation: JaxprEqn) -> bool:
+        if not get_primitive_name(equation).startswith(("custom_vjp", "custom_jvp")):
+            return False
+        files = (str(body.jaxpr.debug_info.func_filename) for body in list_nested_jaxprs(equation))
+        return not all(file.startswith((JAX_FOLDER, trusted)) for file in files)
 
-    return contains(program, is_one)
+    return contains(program, is_custom)
 
 
-def calls_host(program: Any) -> Answer:
+def calls_host(program: AnyJaxpr) -> Answer:
     """Whether a jaxpr has a callback or prints."""
-    return contains(program, lambda x: name_of(x) in HOST_CALLS, lambda x: x.effects)
+    return contains(program, lambda x: get_primitive_name(x) in HOST_CALLS, lambda x: x.effects)
 
 
-def draws_numbers(program: Any) -> bool:
+def draws_numbers(program: AnyJaxpr) -> bool:
     """Whether a jaxpr is known to draw random numbers."""
-    return any(name_of(equation) in DRAWS for equation in equations(program))
+    return any(get_primitive_name(equation) in DRAWS for equation in walk_equations(program))
 
 
-def has_unbounded_time(program: Any) -> Answer:
+def has_unbounded_time(program: AnyJaxpr) -> Answer:
     """Whether the duration of a jaxpr does not follow from its shapes."""
-    return contains(program, lambda x: name_of(x) in ("while", "pure_callback", "io_callback"))
+    return contains(
+        program, lambda x: get_primitive_name(x) in ("while", "pure_callback", "io_callback")
+    )

@@ -1,59 +1,77 @@
 """Visits the equations of a jaxpr, and interprets them over any kind of value."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 import jax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 
-from jaxdist.jaxprs.table import ANY_CALLS, CONTROL_FLOW, hidden_body, name_of
+from jaxdist.jaxprs import AnyJaxpr, Atom, JaxprEqn, Var
+from jaxdist.jaxprs.table import ANY_CALLS, CONTROL_FLOW, find_hidden_body, get_primitive_name
 
-Apply = Callable[[Any, list[Any]], Any]
+# `apply(equation, operands)` computes what an interpreter knows about the results of an equation.
+Apply = Callable[[JaxprEqn, list[Any]], Any]
 
 
-def is_jaxpr(x: Any) -> bool:
+def is_jaxpr(value: object) -> TypeGuard[AnyJaxpr]:
     """Whether a value is a jaxpr, closed or not."""
-    return isinstance(x, ClosedJaxpr | Jaxpr)
+    return isinstance(value, ClosedJaxpr | Jaxpr)
 
 
-def is_literal(operand: Any) -> bool:
+def is_literal(operand: Atom) -> bool:
     """Whether an operand of an equation is a constant, whose value is `operand.val`."""
     return isinstance(operand, Literal)
 
 
-def closed(program: Any) -> ClosedJaxpr:
+def close_jaxpr(program: AnyJaxpr) -> ClosedJaxpr:
     """A jaxpr with its constants. Before JAX 0.11 that is another type."""
     return program if isinstance(program, ClosedJaxpr) else ClosedJaxpr(program, ())
 
 
-def nested(equation: Any) -> list[ClosedJaxpr]:
+def list_nested_jaxprs(equation: JaxprEqn) -> list[ClosedJaxpr]:
     """All jaxprs that an equation holds, whatever its primitive."""
-    values = *equation.params.values(), hidden_body(equation)
-    held = (x for value in values for x in (value if isinstance(value, tuple | list) else [value]))
-    return [*map(closed, filter(is_jaxpr, held))]
+    programs = []
+    for param in (*equation.params.values(), find_hidden_body(equation)):
+        values = param if isinstance(param, tuple | list) else [param]
+        programs += [close_jaxpr(value) for value in values if is_jaxpr(value)]
+    return programs
 
 
-def bodies(equation: Any, operands: Sequence[Any]) -> list[tuple[ClosedJaxpr, Sequence[Any]]]:
+def list_bodies(
+    equation: JaxprEqn, operands: Sequence[Any]
+) -> list[tuple[ClosedJaxpr, Sequence[Any]]]:
     """The jaxprs of a call, a conditional or a loop, each with the operands that it gets first."""
-    name, params = name_of(equation), equation.params
+    name = get_primitive_name(equation)
+    params = equation.params
     if name == "while":
-        tested, fixed = params["cond_nconsts"], params["cond_nconsts"] + params["body_nconsts"]
-        test = params["cond_jaxpr"], [*operands[:tested], *operands[fixed:]]
-        return [test, (params["body_jaxpr"], operands[tested:])]
-    inside = nested(equation) if name in ANY_CALLS or name in CONTROL_FLOW else []
-    return [(body, operands[1:] if name == "cond" else operands) for body in inside]
+        # The operands are the constants of the condition, those of the body, and the carry.
+        body_start = params["cond_nconsts"]
+        carry_start = body_start + params["body_nconsts"]
+        return [
+            (params["cond_jaxpr"], [*operands[:body_start], *operands[carry_start:]]),
+            (params["body_jaxpr"], operands[body_start:]),
+        ]
+    if name == "cond":
+        # The first operand chooses the branch.
+        return [(branch, operands[1:]) for branch in list_nested_jaxprs(equation)]
+    if name in ANY_CALLS or name in CONTROL_FLOW:
+        return [(body, operands) for body in list_nested_jaxprs(equation)]
+    return []
 
 
-def equations(program: Any, enters: Callable[[Any], Any] | None = lambda _: True) -> Iterator[Any]:
+def walk_equations(
+    program: AnyJaxpr, enters: Callable[[JaxprEqn], object] | None = lambda _: True
+) -> Iterator[JaxprEqn]:
     """The equations of a jaxpr, and those inside each one that it `enters`; None enters none."""
     for equation in program.eqns:
         yield equation
-        for inside in nested(equation) if enters and enters(equation) else ():
-            yield from equations(inside, enters)
+        if enters is not None and enters(equation):
+            for body in list_nested_jaxprs(equation):
+                yield from walk_equations(body, enters)
 
 
 def interpret(
-    program: Any, given: Iterable[Any], apply: Apply, constant: Callable[[Any, Any], Any]
+    program: AnyJaxpr, arguments: Iterable[Any], apply: Apply, constant: Callable[[Any, Any], Any]
 ) -> list[Any]:
     """Computes a value for each result of a jaxpr from a value for each of its arguments.
 
@@ -64,71 +82,105 @@ def interpret(
     >>> interpret(jax.make_jaxpr(lambda x: -x * 2)(1), ["x"], text, lambda x, _: str(int(x)))
     ['mul(neg(x), 2)']
     """
-    jaxpr, consts = getattr(program, "jaxpr", program), getattr(program, "consts", ())
-    known = {x: constant(value, x.aval) for x, value in zip(jaxpr.constvars, consts, strict=True)}
-    known |= zip(jaxpr.invars, given, strict=True)
+    jaxpr: Any = getattr(program, "jaxpr", program)
+    consts = getattr(program, "consts", ())
+    values: dict[Var, Any] = {}
+    for variable, array in zip(jaxpr.constvars, consts, strict=True):
+        values[variable] = constant(array, variable.aval)
+    values.update(zip(jaxpr.invars, arguments, strict=True))
 
-    def read(atoms: Sequence[Any]) -> list[Any]:
-        return [constant(x.val, x.aval) if isinstance(x, Literal) else known[x] for x in atoms]
+    def read(atoms: Sequence[Atom]) -> list[Any]:
+        return [constant(x.val, x.aval) if isinstance(x, Literal) else values[x] for x in atoms]
 
     for equation in jaxpr.eqns:
-        known |= zip(equation.outvars, apply(equation, read(equation.invars)), strict=True)
+        results = apply(equation, read(equation.invars))
+        values.update(zip(equation.outvars, results, strict=True))
     return read(jaxpr.outvars)
 
 
 def propagate(
-    program: Any, given: Iterable[Any], transfer: Apply, *, empty: Any, join: Any = None
+    program: AnyJaxpr,
+    arguments: Iterable[Any],
+    transfer: Apply,
+    *,
+    empty: Any,
+    join: Callable[[Any], Any] | None = None,
 ) -> list[Any]:
     """Interprets a jaxpr whose constants are `empty`; `transfer` gives one value for all results.
 
-    With `join(values)`, which combines branches, it goes once through the `bodies` of each equation.
+    With `join(values)`, which combines branches, it goes once through each body of a call, a conditional
+    or a loop.
     """
 
-    def apply(equation: Any, operands: list[Any]) -> Any:
-        inside = bodies(equation, operands) if join else []
-        ends = [interpret(*body, apply, lambda *_: empty) for body in inside]
-        if name_of(equation) == "cond" and ends:
-            return map(join, zip(*ends, strict=True))
-        return ends[-1] if ends else [transfer(equation, operands)] * len(equation.outvars)
+    def apply(equation: JaxprEqn, operands: list[Any]) -> list[Any]:
+        bodies = list_bodies(equation, operands) if join else []
+        if join is None or not bodies:
+            return [transfer(equation, operands)] * len(equation.outvars)
 
-    return interpret(program, given, apply, lambda *_: empty)
+        results_by_body = [run(body, inputs) for body, inputs in bodies]
+        if get_primitive_name(equation) == "cond":
+            return [join(alternatives) for alternatives in zip(*results_by_body, strict=True)]
+        return results_by_body[-1]  # The condition of a loop comes before its body.
+
+    def run(body: AnyJaxpr, inputs: Iterable[Any]) -> list[Any]:
+        return interpret(body, inputs, apply, lambda *_: empty)
+
+    return run(program, arguments)
 
 
-def variables_read(program: ClosedJaxpr) -> set[Any]:
+def find_read_variables(program: ClosedJaxpr) -> set[Var]:
     """The variables that a jaxpr passes to an equation or returns."""
     operands = (x for equation in program.eqns for x in equation.invars)
     return {x for x in (*operands, *program.jaxpr.outvars) if not isinstance(x, Literal)}
 
 
-def constants_in(*programs: ClosedJaxpr) -> Iterator[Any]:
+def walk_constants(*programs: ClosedJaxpr) -> Iterator[Any]:
     """The constants and literal operands of jaxprs, at any depth."""
     for program in programs:
         yield from program.consts
         for equation in program.eqns:
             yield from (x.val for x in equation.invars if isinstance(x, Literal))
-            yield from constants_in(*nested(equation))
+            yield from walk_constants(*list_nested_jaxprs(equation))
 
 
 def call_traced(program: ClosedJaxpr, result: Any, *args: Any) -> Any:
     """Calls a jaxpr with the leaves of pytrees, and returns a pytree like `result`."""
-    return jax.tree.structure(result).unflatten(jaxpr_as_fun(program)(*jax.tree.leaves(args)))
+    structure = jax.tree.structure(result)
+    return structure.unflatten(jaxpr_as_fun(program)(*jax.tree.leaves(args)))
 
 
 # The numbers of the inputs that a value is computed from. None means that it depends on an excluded input.
 Sources = frozenset[int] | None
 
 
-def uses_of(program: Any, given: Sequence[Sources]) -> list[tuple[Any, frozenset[int]]]:
+def find_uses(
+    program: AnyJaxpr, arguments: Sequence[Sources]
+) -> list[tuple[JaxprEqn, frozenset[int]]]:
     """The equations whose first operand has sources, with them. Of a subtraction, both operands count."""
     uses = []
 
-    def apply(equation: Any, operands: list[Sources]) -> list[Sources]:
-        joined = None if None in operands else frozenset(i for x in operands for i in x or ())
-        if operands and (sources := joined if name_of(equation) == "sub" else operands[0]):
-            uses.append((equation, sources))
-        inside = bodies(equation, operands) if any(operands) else []
-        ends = [interpret(*body, apply, lambda *_: frozenset()) for body in inside]
-        return ends[0] if ends and name_of(equation) == "jit" else [joined] * len(equation.outvars)
+    def apply(equation: JaxprEqn, operands: list[Sources]) -> list[Sources]:
+        name = get_primitive_name(equation)
+        all_sources = _join_sources(operands)
+        if operands:
+            sources = all_sources if name == "sub" else operands[0]
+            if sources:
+                uses.append((equation, sources))
 
-    interpret(program, given, apply, lambda *_: frozenset())
+        bodies = list_bodies(equation, operands) if any(operands) else []
+        results_by_body = [run(body, inputs) for body, inputs in bodies]
+        if results_by_body and name == "jit":
+            return results_by_body[0]
+        return [all_sources] * len(equation.outvars)
+
+    def run(body: AnyJaxpr, inputs: Sequence[Sources]) -> list[Sources]:
+        return interpret(body, inputs, apply, lambda *_: frozenset())
+
+    run(program, arguments)
     return uses
+
+
+def _join_sources(operands: Sequence[Sources]) -> Sources:
+    if None in operands:
+        return None
+    return frozenset(index for sources in operands for index in sources or ())

@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import AbstractMesh, AxisType
 
+from jaxdist.jaxprs import get_array_type
 from jaxdist.jaxprs.jaxpr_flops import count_product_flops
-from jaxdist.jaxprs.traversal import equations, nested
+from jaxdist.jaxprs.traversal import list_nested_jaxprs, walk_equations
 from jaxdist.plan.chips import Chip
 
 
@@ -53,10 +54,10 @@ def operations_of(function: Any, *args: Any, axes: tuple[str, ...] = ()) -> tupl
 
 
 def _operations(jaxpr: Any, times: int) -> Iterator[Operation]:
-    for equation in equations(jaxpr, None):
+    for equation in walk_equations(jaxpr, None):
         name, params = equation.primitive.name, equation.params
         read, written = equation.invars, equation.outvars
-        inside = nested(equation)
+        inside = list_nested_jaxprs(equation)
         if name in ("dot_general", "conv_general_dilated"):
             yield Operation(times * count_product_flops(equation), times * _bytes(read + written))
         elif name == "pallas_call":
@@ -74,7 +75,7 @@ def _operations(jaxpr: Any, times: int) -> Iterator[Operation]:
                 # Arrays that it iterates over or stacks have another shape in its body.
                 avals = params["jaxpr"].in_avals + params["jaxpr"].out_avals
                 pairs = zip(read + written, avals, strict=True)
-                moved = _bytes(x for x, part in pairs if x.aval.shape != part.shape)
+                moved = _bytes(x for x, part in pairs if get_array_type(x).shape != part.shape)
                 yield Operation(0, times * moved)
 
 

@@ -11,7 +11,7 @@ from trajectories import mesh_of
 import jaxdist as jd
 from jaxdist.execution import compiler_options, program
 from jaxdist.execution.rewrites.overlap_exchange import pair_with_loops
-from jaxdist.jaxprs.traversal import equations, nested
+from jaxdist.jaxprs.traversal import list_nested_jaxprs, walk_equations
 
 W, LAYERS, WIDTH = 4, 4, 8
 DRAW = np.random.default_rng(0)
@@ -53,14 +53,16 @@ def trace(trainer):
 
 def list_pairs(traced):
     """For each barrier, the kinds of collectives and the direction of the scan whose results it ties."""
-    blocks = [traced, *(body for x in equations(traced) for body in nested(x))]
+    blocks = [traced, *(body for x in walk_equations(traced) for body in list_nested_jaxprs(x))]
     for block in blocks:
         producers = {x: equation for equation in block.eqns for x in equation.outvars}
         for barrier in block.eqns:
             if barrier.primitive.name != "optimization_barrier":
                 continue
             tied = [producers[x] for x in barrier.invars]
-            inner = [y for x in tied for body in nested(x) for y in equations(body)]
+            inner = [
+                y for x in tied for body in list_nested_jaxprs(x) for y in walk_equations(body)
+            ]
             (is_backward,) = {x.params["reverse"] for x in tied + inner if "reverse" in x.params}
             collectives = {x.primitive.name for x in tied} - {"scan", "jit"}
             yield collectives, "backward" if is_backward else "forward"
@@ -136,7 +138,7 @@ def test_overlap_changes_no_result(on_gpus, name):
 def test_variants_are_loops_except_in_the_step_of_a_fingerprint():
     def count_conditionals(step):
         traced = jax.make_jaxpr(step)(trainer.abstract_state(START), BATCHES[0])
-        return sum(x.primitive.name == "cond" for x in equations(traced))
+        return sum(x.primitive.name == "cond" for x in walk_equations(traced))
 
     trainer = make_trainer(streaming())
     assert count_conditionals(trainer.compiled) == 0

@@ -12,8 +12,8 @@ from trajectories import mesh_of
 import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
 from jaxdist.execution import compiler_options, program
-from jaxdist.jaxprs.editing import pruned
-from jaxdist.jaxprs.traversal import equations
+from jaxdist.jaxprs.editing import remove_dead_code
+from jaxdist.jaxprs.traversal import walk_equations
 
 W, LAYERS, WIDTH, RATE = 4, 4, 8, 0.1
 DRAW = np.random.default_rng(0)
@@ -120,7 +120,7 @@ def trace_all_reduce(apply=model, *, tuned=True, algorithm=jd.all_reduce, **opti
     trainer = trainer_of(apply, algorithm=algorithm, metrics="workers", **options)
     step = program.build(trainer.spec, trainer.mesh, tuned=tuned).step
     traced = jax.make_jaxpr(step)(trainer.abstract_state(START), np.float32(BATCHES[0]))
-    return pruned(traced)[0].jaxpr
+    return remove_dead_code(traced)[0].jaxpr
 
 
 def count_sums_in_scans(step):
@@ -152,7 +152,7 @@ def test_an_all_reduce_moves_only_where_it_can_overlap(monkeypatch, platform, op
 @pytest.mark.parametrize("name", MODELS)
 def test_the_backward_pass_stacks_only_the_sum_and_not_the_own_gradient_too(on_gpus, name):
     step = trace_all_reduce(MODELS[name], finite=True, gradient_norm=True)
-    (backward,) = (x for x in equations(step) if x.params.get("reverse"))
+    (backward,) = (x for x in walk_equations(step) if x.params.get("reverse"))
     assert [x.aval.shape for x in backward.outvars].count(START["w"].shape) == 1
 
 

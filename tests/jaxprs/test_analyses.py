@@ -19,7 +19,7 @@ import jaxdist as jd
 from jaxdist.execution.jit_cache_key import as_static_function
 from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
 from jaxdist.jaxprs import questions
-from jaxdist.jaxprs.digests import of_program
+from jaxdist.jaxprs.digests import digest_program
 from jaxdist.jaxprs.jaxpr_flops import flops
 from jaxdist.jaxprs.questions import Answer
 from jaxdist.jaxprs.traversal import propagate
@@ -125,14 +125,14 @@ def test_products_and_constants_are_seen_inside_every_call():
         assert as_static_function(wrap(lambda x: jnp.sin(x)), X) != as_static_function(
             wrap(lambda x: jnp.cos(x)), X
         )
-        assert of_program(jax.make_jaxpr(twice)(X)) != of_program(jax.make_jaxpr(thrice)(X))
+        assert digest_program(jax.make_jaxpr(twice)(X)) != digest_program(jax.make_jaxpr(thrice)(X))
         function, constants = merge_traced([trace(twice, X), trace(thrice, X)])
         np.testing.assert_array_equal(function([x[1] for x in constants], X), 3 * X)
 
 
 def test_the_digests_of_stored_runs_stay_the_same():
     def digest(wrap):
-        return of_program(jax.make_jaxpr(wrap(lambda x: 2 * x + X))(X))
+        return digest_program(jax.make_jaxpr(wrap(lambda x: 2 * x + X))(X))
 
     assert {*map(digest, CALLS)} == {"965704929af705fe"}
     assert [*map(digest, CONTROL_FLOW)] == [

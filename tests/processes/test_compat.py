@@ -15,7 +15,7 @@ import runs
 from flax import nnx
 
 import jaxdist as jd
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.testing import laws
 from jaxdist.utils import compat
 
@@ -168,7 +168,7 @@ def test_a_check_that_cannot_count_compilations_reports_it(monkeypatch):
 def test_the_fallback_removes_dead_code_and_keeps_the_results(monkeypatch):
     monkeypatch.setattr(compat, "dce_jaxpr", lambda: None)
     program = jax.make_jaxpr(lambda x, y, z: (2 * jnp.sin(x), x * y, z, 1.0))(1.0, 2.0, 3.0)
-    smaller, needed = pruned(program, [True, False, True, True])
+    smaller, needed = remove_dead_code(program, [True, False, True, True])
     assert (len(smaller.eqns), needed) == (2, [True, False, True])
     results = jax.jit(jax.extend.core.jaxpr_as_fun(smaller))(0.5, 3.0)
     np.testing.assert_allclose(results, [2 * np.sin(0.5), 3.0, 1.0], rtol=1e-6)

@@ -10,7 +10,7 @@ from jax.core import eval_context
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.errors import Refused
 from jaxdist.jaxprs import jaxpr_as_fun
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.shapes import cached_eval_shape
 
@@ -48,7 +48,7 @@ def accumulates_gradients(optimizer: optax.GradientTransformation, params: Param
     # Trace without the worker axis, because JAX caches parts of the jaxpr and reuses them in later traces.
     with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
         try:
-            program, is_read = pruned(jax.make_jaxpr(count_after_step)(shapes))
+            program, is_read = remove_dead_code(jax.make_jaxpr(count_after_step)(shapes))
         except (TypeError, Refused):
             return True  # The optimizer needs more arguments, so its interval stays unknown.
         if any(is_read) or program.effects:  # A guard decides by the gradient.

@@ -20,8 +20,8 @@ from jax.core import Tracer
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.errors import Refused
 from jaxdist.jaxprs import ClosedJaxpr
-from jaxdist.jaxprs.table import CALLS, MOVES, is_elementwise, name_of
-from jaxdist.jaxprs.traversal import interpret, nested
+from jaxdist.jaxprs.table import CALLS, MOVES, get_primitive_name, is_elementwise
+from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
 
@@ -288,12 +288,12 @@ def _analyze_equation(
     eqn: Any, operands: list[Dependence], shapes: Sequence[tuple[int, ...]], intern: Intern
 ) -> list[Dependence]:
     """What is known of the results of one operation."""
-    name = name_of(eqn)
+    name = get_primitive_name(eqn)
     outputs = [x.aval for x in eqn.outvars]
     if name == "cond":
         return _analyze_cond(eqn, operands, shapes, intern)
     if name in CALLS:
-        return _analyze_jaxpr(nested(eqn)[0], operands, shapes, intern)
+        return _analyze_jaxpr(list_nested_jaxprs(eqn)[0], operands, shapes, intern)
     if name == "reshard":  # it changes no value; `jnp.where` applies it to a Python number
         return operands
     if name == "convert_element_type" and outputs[0].dtype == eqn.invars[0].aval.dtype:

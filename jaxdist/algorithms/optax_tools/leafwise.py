@@ -16,9 +16,14 @@ from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS, trace_o
 from jaxdist.algorithms.optax_tools.sharded_totals import Separated, Total, separate_totals
 from jaxdist.errors import Refused
 from jaxdist.jaxprs import ClosedJaxpr, Literal
-from jaxdist.jaxprs.editing import Cut, opened, rebuilt, slicer
-from jaxdist.jaxprs.table import BY_LAYER, MOVES, is_elementwise, is_known, name_of
-from jaxdist.jaxprs.traversal import equations, interpret, nested, variables_read
+from jaxdist.jaxprs.editing import Cut, expose_variables, make_slicer, replace_fields
+from jaxdist.jaxprs.table import BY_LAYER, MOVES, get_primitive_name, is_elementwise, is_known
+from jaxdist.jaxprs.traversal import (
+    find_read_variables,
+    interpret,
+    list_nested_jaxprs,
+    walk_equations,
+)
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import as_numpy
 
@@ -110,10 +115,10 @@ def _try_split(separated: Separated) -> Parts | list[int]:
     optimizer, totals, scalar_variables = separated
     n = len(optimizer.shapes)
     state_count = len(jax.tree.leaves(optimizer.state))
-    slice_scalars = slicer(rebuilt(optimizer.update, outvars=scalar_variables))
+    slice_scalars = make_slicer(replace_fields(optimizer.update, outvars=scalar_variables))
     scalars = slice_scalars(range(len(scalar_variables)))
-    slice_init = slicer(optimizer.init)
-    slice_update = slicer(opened(optimizer.update, scalar_variables))
+    slice_init = make_slicer(optimizer.init)
+    slice_update = make_slicer(expose_variables(optimizer.update, scalar_variables))
 
     # The results of `update` are n updates, the new state, and the operands of the totals.
     first_operand = n + state_count
@@ -196,11 +201,11 @@ def _list_operations(program: ClosedJaxpr) -> list[Any]:
     operations = []
 
     def record(equation: Any, operands: list[Any]) -> list[None]:
-        name = name_of(equation)
+        name = get_primitive_name(equation)
         if name not in MOVES:
             operations.append((name, *(x for x in equation.params.values() if type(x) is int)))
         operations.extend(_bits(x) for x in operands if x is not None)
-        for subprogram in nested(equation):
+        for subprogram in list_nested_jaxprs(equation):
             operations.extend(_list_operations(subprogram))
         return [None] * len(equation.outvars)
 
@@ -261,12 +266,12 @@ def _is_layerwise(cut: Cut, own_arguments: list[int], mark: int) -> bool:
     """Whether a jaxpr computes each layer of its results from that layer of the leaf's own arguments."""
     jaxpr = cut.program.jaxpr
     foreign = [x for x, k in zip(jaxpr.invars, cut.reads, strict=True) if k not in own_arguments]
-    foreign_reads = variables_read(cut.program) & {*foreign, *jaxpr.constvars}
+    foreign_reads = find_read_variables(cut.program) & {*foreign, *jaxpr.constvars}
     if any(_layer_axes(x, mark) for x in foreign_reads):
         return False
     if any(x.aval.shape[:1] != (mark,) for x in jaxpr.outvars):
         return False
-    return all(_keeps_layers_apart(equation, mark) for equation in equations(jaxpr))
+    return all(_keeps_layers_apart(equation, mark) for equation in walk_equations(jaxpr))
 
 
 def _keeps_layers_apart(equation: Any, mark: int) -> bool:
@@ -276,7 +281,7 @@ def _keeps_layers_apart(equation: Any, mark: int) -> bool:
     layered_outputs = [x for x in equation.outvars if _layer_axes(x, mark)]
     if any(isinstance(x, Literal) for x in layered_inputs):
         return False
-    if nested(equation) and is_known(equation):
+    if list_nested_jaxprs(equation) and is_known(equation):
         # The caller checks the nested equations one by one.
         return equation.params.get("length", 1) % mark != 0
     if not layered_inputs:

@@ -10,7 +10,7 @@ import optax
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS
 from jaxdist.errors import Refused
-from jaxdist.jaxprs.table import PARTS, name_of
+from jaxdist.jaxprs.table import PARTS, get_primitive_name
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import may_be_raw_key
@@ -138,9 +138,9 @@ def find_raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> Py
     wrapped: set[int] = set()
 
     def track_sources(equation: Any, operands: list[set[int]]) -> set[int]:
-        if name_of(equation) == "random_wrap":
+        if get_primitive_name(equation) == "random_wrap":
             wrapped.update(operands[0])
-        return operands[0] if name_of(equation) in PARTS else set()
+        return operands[0] if get_primitive_name(equation) in PARTS else set()
 
     propagate(program, sources, track_sources, empty=set(), join=lambda x: set().union(*x))
     flags = [may_be_raw_key(x) and i in wrapped for i, x in enumerate(leaves)]

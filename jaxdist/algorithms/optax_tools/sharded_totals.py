@@ -15,9 +15,9 @@ import numpy as np
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.elementwise import TracedOptimizer
-from jaxdist.jaxprs import Literal
-from jaxdist.jaxprs.editing import inlined, opened, pruned, rebuilt
-from jaxdist.jaxprs.traversal import equations, propagate
+from jaxdist.jaxprs import Literal, get_array_type
+from jaxdist.jaxprs.editing import expose_variables, inline_calls, remove_dead_code, replace_fields
+from jaxdist.jaxprs.traversal import propagate, walk_equations
 
 REDUCTIONS: dict[str, Callable[..., jax.Array]] = {
     "reduce_sum": jnp.sum,
@@ -105,40 +105,40 @@ def separate_totals(optimizer: TracedOptimizer, *, every: bool) -> Separated:
     >>> [[x.stage for x in separate_totals(optimizer, every=every).totals] for every in (False, True)]
     [[0, 0], [0, 0, 1, 1]]
     """
-    program = inlined(optimizer.update, lambda _: every)
+    program = inline_calls(optimizer.update, lambda _: every)
     while True:
-        live_program, _ = pruned(program)
-        program = rebuilt(live_program, invars=program.jaxpr.invars)
+        live_program, _ = remove_dead_code(program)
+        program = replace_fields(live_program, invars=program.jaxpr.invars)
         total_leaves, origins, conditional = _locate_totals(
             optimizer._replace(update=program), every
         )
         if conditional is None:
             break
-        program = inlined(program, lambda equation, cond=conditional: equation is cond)
+        program = inline_calls(program, lambda equation, cond=conditional: equation is cond)
 
     jaxpr = program.jaxpr
     totals = []
     scalars = []
     reductions = []
     stages: dict[Any, int] = {}  # the number of all-reduces before a variable is known
-    for i, equation in enumerate(equations(jaxpr, None)):
+    for i, equation in enumerate(walk_equations(jaxpr, None)):
         stage = max((stages.get(x, 0) for x in _variables(equation.invars)), default=0)
         if i in total_leaves:
-            dtype = equation.outvars[0].aval.dtype
+            dtype = get_array_type(equation.outvars[0]).dtype
             totals.append(Total(equation.primitive.name, dtype, total_leaves[i], stage))
             reductions.append(equation)
             stage += 1
         elif stage and len(equation.outvars) == 1:
             (result,) = equation.outvars
             origin = origins[result]
-            is_common_scalar = not origin.leaves and not result.aval.shape
+            is_common_scalar = not origin.leaves and not get_array_type(result).shape
             if is_common_scalar and origin.reductions <= total_leaves.keys():
                 scalars.append(result)
         stages |= dict.fromkeys(equation.outvars, stage)
 
     results = [equation.outvars[0] for equation in reductions]
     operands = [equation.invars[0] for equation in reductions]
-    program = opened(program, results, operands)
+    program = expose_variables(program, results, operands)
     return Separated(optimizer._replace(update=program), totals, scalars)
 
 
@@ -166,7 +166,7 @@ def _locate_totals(
         )
         previous_count = len(total_leaves)
         reduced_leaves = {}
-        for i, equation in enumerate(equations(jaxpr, None)):
+        for i, equation in enumerate(walk_equations(jaxpr, None)):
             operands = [origins.get(x, _Origin()) for x in _variables(equation.invars)]
             leaves = frozenset().union(*(x.leaves for x in operands))
             reductions = frozenset().union(*(x.reductions for x in operands))
@@ -181,7 +181,8 @@ def _locate_totals(
 
             origin = _Origin(leaves) if leaves else _Origin(reductions=frozenset(pending))
             is_reduction = (
-                equation.primitive.name in REDUCTIONS and not equation.outvars[0].aval.shape
+                equation.primitive.name in REDUCTIONS
+                and not get_array_type(equation.outvars[0]).shape
             )
             if is_reduction and len(leaves) == 1:
                 (reduced_leaves[i],) = leaves
@@ -208,7 +209,7 @@ def _trace_initial_origins(optimizer: TracedOptimizer) -> list[_Origin]:
     def unite(equation: Any, operands: list[frozenset[int]]) -> frozenset[int]:
         return frozenset().union(*operands)
 
-    init = inlined(optimizer.init, lambda _: False)
+    init = inline_calls(optimizer.init, lambda _: False)
     sources = [frozenset({i}) for i in range(len(optimizer.shapes))]
     return [_Origin(leaves) for leaves in propagate(init, sources, unite, empty=frozenset())]
 

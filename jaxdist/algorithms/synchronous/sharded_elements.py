@@ -16,7 +16,7 @@ from jaxdist.algorithms.optax_tools.elementwise import (
     trace_optimizer,
 )
 from jaxdist.communication.reduction import shards
-from jaxdist.jaxprs.editing import slicer
+from jaxdist.jaxprs.editing import make_slicer
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker.sequential_vmap import isolate
 from jaxdist.worker.shapes import cached_eval_shape
@@ -88,7 +88,7 @@ def _update_with_totals(
     """`inner.update` on the shards x of `params`, with its totals computed over all workers."""
     program = trace_optimizer(inner, x, state, with_loss=value is not None)
     optimizer, totals, _ = sharded_totals.separate_totals(program, every=True)
-    slice_results = slicer(optimizer.update)
+    slice_results = make_slicer(optimizer.update)
 
     # The jaxpr maps (x, gradients, loss, state, totals) to (updates, state, operands of the totals).
     inputs = jax.tree.leaves((x, mean, jnp.zeros(()), state))

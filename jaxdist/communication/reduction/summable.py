@@ -8,7 +8,7 @@ import jax
 from jaxdist import worker
 from jaxdist.compress.base import Compressor
 from jaxdist.errors import Refused
-from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
@@ -53,6 +53,6 @@ def _pass_on(equation: Any, operands: list[int]) -> int:
 
 
 def _mark_products(equation: Any, operands: list[int]) -> int:
-    if operands == [_OWN, _OWN] and name_of(equation) in _PRODUCTS:
+    if operands == [_OWN, _OWN] and get_primitive_name(equation) in _PRODUCTS:
         return _NONLINEAR
     return _pass_on(equation, operands)

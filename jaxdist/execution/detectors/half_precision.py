@@ -13,8 +13,8 @@ from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.jaxprs import Literal
-from jaxdist.jaxprs.table import name_of
-from jaxdist.jaxprs.traversal import bodies, interpret, propagate
+from jaxdist.jaxprs.table import get_primitive_name
+from jaxdist.jaxprs.traversal import interpret, list_bodies, propagate
 
 # What is known of a value: it is the constant 1, or it is computed from 1 - 1 in full or in half precision.
 _OTHER, _ONE, _EXACT, _SPOILED = range(4)
@@ -57,16 +57,16 @@ def _classify_constant(value: Any, aval: Any) -> int:
 
 
 def _classify_results(equation: Any, operands: list[int]) -> list[int]:
-    inside = bodies(equation, operands)
+    inside = list_bodies(equation, operands)
     if inside:
         ends = [interpret(*body, _classify_results, _classify_constant) for body in inside]
-        if name_of(equation) == "cond":
+        if get_primitive_name(equation) == "cond":
             return [max(kinds) for kinds in zip(*ends, strict=True)]
         return ends[-1]
     if max(operands, default=_OTHER) > _ONE:
         return [max(operands)] * len(equation.outvars)
 
-    name = name_of(equation)
+    name = get_primitive_name(equation)
     if name == "sub" and operands == [_ONE, _ONE]:
         is_half = equation.outvars[0].aval.dtype in (jnp.bfloat16, jnp.float16)
         return [_SPOILED if is_half else _EXACT]
@@ -94,7 +94,7 @@ def find_overflowing_sum(step: TracedStep) -> Iterator[Finding]:
 def _classify_sum(equation: Any, operands: Sequence[int]) -> int:
     """`jnp.sum` adds in 32 bits and then casts its result, while `jnp.mean` divides before the cast."""
     kind = max(operands, default=_DATA)
-    name = name_of(equation)
+    name = get_primitive_name(equation)
     if kind == _DATA and name == "reduce_sum":
         terms = equation.invars[0].aval.size // max(equation.outvars[0].aval.size, 1)
         return _LONG_SUM if terms > LARGEST_FLOAT16 else _DATA

@@ -19,7 +19,7 @@ from jaxdist.adapter.structure import Flat, Role, flatten
 from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.loss.loss_trace import Notes
 from jaxdist.execution.loss.state_updates import by_path, is_update
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.utils.patches import spy_on
 
 UNSEEN = "so the next step does not see it"
@@ -77,7 +77,7 @@ def _find_sources(function: Callable[..., Any], flat: Flat, args: Any) -> set[st
         program = jax.make_jaxpr(call)([leaf.value for leaf in flat.leaves], args)
     except Exception:  # A loss may fail in any way for a module that it has changed.
         return None
-    _, is_needed = pruned(program)
+    _, is_needed = remove_dead_code(program)
     paths = [format_path(entry.path) for entry in flat.entries] + [""] * len(jax.tree.leaves(args))
     return set(compress(paths, is_needed))
 

@@ -8,8 +8,8 @@ import numpy as np
 
 from jaxdist.adapter.annotations import collect_axes
 from jaxdist.execution.detectors.findings import Finding, TracedStep
-from jaxdist.jaxprs.table import name_of
-from jaxdist.jaxprs.traversal import equations, is_literal
+from jaxdist.jaxprs.table import get_primitive_name
+from jaxdist.jaxprs.traversal import is_literal, walk_equations
 
 SUMS = {"psum", "psum_invariant"}
 # With these a model may give work to an axis by itself.
@@ -26,7 +26,9 @@ def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
     workers = axes.user.mesh.shape[axis]
     sizes = axes.user.inner.shape
     divisors: dict[int, Any] = {
-        id(x.invars[0]): x.invars[1] for x in equations(trace.program) if name_of(x) == "div"
+        id(x.invars[0]): x.invars[1]
+        for x in walk_equations(trace.program)
+        if get_primitive_name(x) == "div"
     }
 
     def is_mean(summed: Any) -> bool:
@@ -35,7 +37,11 @@ def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
         found: list[Any] = [divisors.get(id(x)) for x in summed.outvars]
         return all(is_literal(x) and np.all(x.val == count) for x in found)
 
-    sums = [x for x in equations(trace.program) if name_of(x) in SUMS and axis in x.params["axes"]]
+    sums = [
+        x
+        for x in walk_equations(trace.program)
+        if get_primitive_name(x) in SUMS and axis in x.params["axes"]
+    ]
     if workers > 1 and not all(map(is_mean, sums)):
         yield Finding(
             f"{trace.name} sums along {axis!r}, which has the size 1 within each of the {workers} workers, "
@@ -52,7 +58,9 @@ def find_idle_axes(step: TracedStep) -> Iterator[Finding]:
     used = {name for spec in axes.batch_specs for name in collect_axes(spec)}
     sizes = axes.user.inner.shape
     idle = [name for name in axes.example_axes.free if sizes.get(name, 1) > 1 and name not in used]
-    if idle and not any(name_of(x) in PLACEMENTS for x in equations(step.trace.program)):
+    if idle and not any(
+        get_primitive_name(x) in PLACEMENTS for x in walk_equations(step.trace.program)
+    ):
         yield Finding(
             f"neither the parameters nor the batch are split along the mesh axes {idle}, whose devices all "
             f"compute the same; place the examples with P({(*axes.placed_axes, *idle)}), or pass the batch "

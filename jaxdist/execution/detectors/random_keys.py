@@ -9,7 +9,7 @@ from jaxdist.adapter.leaves import format_path
 from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.loss.legacy_keys import find_drawn_sources, legacy_keys
 from jaxdist.jaxprs.questions import draws_numbers
-from jaxdist.jaxprs.traversal import Sources, variables_read
+from jaxdist.jaxprs.traversal import Sources, find_read_variables
 from jaxdist.utils.keys import is_key, may_be_raw_key
 
 FIX = (
@@ -59,7 +59,7 @@ def find_repeated_numbers(step: TracedStep) -> Iterator[Finding]:
 def _has_constant_key(step: TracedStep) -> bool:
     program = step.trace.program
     *others, key = program.jaxpr.invars
-    has_key = key in variables_read(program) or any(is_key(x.aval) for x in others)
+    has_key = key in find_read_variables(program) or any(is_key(x.aval) for x in others)
     # Keras and JAX's legacy keys store the state of a random generator as uint32.
     if has_key or any(x.dtype == jnp.uint32 for x in jax.tree.leaves(step.inputs.mutable)):
         return False

@@ -17,8 +17,8 @@ from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.execution.step_spec import StepSpec, name_workers
 from jaxdist.jaxprs.questions import Answer, calls_host, draws_numbers
-from jaxdist.jaxprs.table import CONTROL_FLOW, name_of
-from jaxdist.jaxprs.traversal import equations, nested, propagate
+from jaxdist.jaxprs.table import CONTROL_FLOW, get_primitive_name
+from jaxdist.jaxprs.traversal import list_nested_jaxprs, propagate, walk_equations
 from jaxdist.utils.result_warnings import ignore_warnings
 
 LOSS = "the loss"
@@ -161,9 +161,14 @@ def _may_hide_statistics(trace: LossTrace) -> bool:
     """Whether model state comes from a sum along the first axis in a loop, where nothing is held fixed."""
 
     def transfer(equation: Any, operands: list[bool]) -> bool:
-        inside = [equation, *(x for body in nested(equation) for x in equations(body))]
-        has_loop = any(name_of(x) in (*CONTROL_FLOW, "shard_map") for x in inside)
-        has_sum = any(name_of(x) == "reduce_sum" and 0 in x.params["axes"] for x in inside)
+        inside = [
+            equation,
+            *(x for body in list_nested_jaxprs(equation) for x in walk_equations(body)),
+        ]
+        has_loop = any(get_primitive_name(x) in (*CONTROL_FLOW, "shard_map") for x in inside)
+        has_sum = any(
+            get_primitive_name(x) == "reduce_sum" and 0 in x.params["axes"] for x in inside
+        )
         return any(operands) or (has_loop and has_sum)
 
     marks = propagate(trace.program, [False] * len(trace.program.in_avals), transfer, empty=False)

@@ -12,8 +12,8 @@ import jax
 import numpy as np
 
 from jaxdist.execution.loss.loss_trace import LossTrace
-from jaxdist.jaxprs.table import CALLS, REARRANGEMENTS, name_of
-from jaxdist.jaxprs.traversal import bodies, interpret, is_literal
+from jaxdist.jaxprs.table import CALLS, REARRANGEMENTS, get_primitive_name
+from jaxdist.jaxprs.traversal import interpret, is_literal, list_bodies
 
 ADDITIONS = {"add", "sub", "neg", "max", "select_n", *REARRANGEMENTS}
 POWERS = {"sqrt": 0.5, "rsqrt": -0.5, "square": 2}
@@ -32,8 +32,8 @@ def follow_sums(trace: LossTrace, batch_places: Sequence[int], rows: int) -> Any
     """The results of a trace as `Value`s. The arguments at `batch_places` have `rows` examples."""
 
     def apply(equation: Any, operands: list[Value]) -> list[Value]:
-        if name_of(equation) in CALLS:
-            return interpret(*bodies(equation, operands)[0], apply, _read_constant)
+        if get_primitive_name(equation) in CALLS:
+            return interpret(*list_bodies(equation, operands)[0], apply, _read_constant)
         return [_follow(equation, operands, x.aval, rows) for x in equation.outvars]
 
     places = range(len(trace.program.in_avals))
@@ -49,7 +49,7 @@ def _read_constant(value: Any, aval: Any) -> Value:
 
 
 def _follow(equation: Any, operands: Sequence[Value], result: Any, rows: int) -> Value:
-    name = name_of(equation)
+    name = get_primitive_name(equation)
     if name == "select_n":
         operands = operands[1:]
     # Of several terms, the one that may be a sum of examples counts.

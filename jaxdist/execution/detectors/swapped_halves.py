@@ -20,8 +20,8 @@ from jax import lax
 from jaxdist.execution.detectors.findings import Probe
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.jaxprs.editing import run_equation
-from jaxdist.jaxprs.table import CALLS, REARRANGEMENTS, SUMS, name_of
-from jaxdist.jaxprs.traversal import bodies, interpret, propagate
+from jaxdist.jaxprs.table import CALLS, REARRANGEMENTS, SUMS, get_primitive_name
+from jaxdist.jaxprs.traversal import interpret, list_bodies, propagate
 from jaxdist.worker.layout import split_examples
 
 MOST_PAIRS = 4
@@ -110,9 +110,9 @@ def _evaluate(
         return Value(array, cache(lambda: jnp.abs(array)))
 
     def apply(equation: Any, operands: list[Value]) -> list[Value]:
-        name = name_of(equation)
+        name = get_primitive_name(equation)
         if name in CALLS:
-            return interpret(*bodies(equation, operands)[0], apply, wrap)
+            return interpret(*list_bodies(equation, operands)[0], apply, wrap)
         size = max((getattr(x.aval, "size", 0) for x in equation.outvars), default=0)
         for i, x in enumerate(operands):
             if x.summed_size and np.ndim(x.array) and size and size % x.summed_size == 0:
@@ -136,9 +136,9 @@ def _evaluate(
 
 def _add_magnitudes(trace: LossTrace, equation: Any, operands: Sequence[Value]) -> jax.Array:
     magnitudes = [x.magnitude() for x in operands]
-    if name_of(equation) in ("add", "sub"):
+    if get_primitive_name(equation) in ("add", "sub"):
         return magnitudes[0] + magnitudes[1]
-    if name_of(equation) == "div":
+    if get_primitive_name(equation) == "div":
         magnitudes[1] = operands[1].array
     return jnp.abs(run_equation(trace.program, equation, magnitudes)[0])
 
@@ -150,7 +150,7 @@ def _find_roundings(trace: LossTrace, rows: int) -> list[float]:
     """
 
     def transfer(equation: Any, operands: list[float]) -> float:
-        name = name_of(equation)
+        name = get_primitive_name(equation)
         avals = [x.aval for x in equation.outvars if hasattr(x.aval, "dtype")]
         floats = [x.dtype for x in avals if jnp.issubdtype(x.dtype, jnp.floating)]
         # A divisor that differs between the calls is an interaction, however it is rounded.

@@ -17,7 +17,7 @@ from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.editing import run_equation
 from jaxdist.jaxprs.table import OF_ANY_DTYPE, is_known
-from jaxdist.jaxprs.traversal import Sources, interpret, nested, uses_of
+from jaxdist.jaxprs.traversal import Sources, find_uses, interpret, list_nested_jaxprs
 from jaxdist.utils.result_warnings import warn
 
 # An array with so many columns is a matrix of weights, whose rows are activations.
@@ -108,7 +108,7 @@ def _apply_exactly(equation: Any, operands: list[Value]) -> list[Value] | None:
         results = jax.tree.leaves(primitive.bind(*wide, **options))
         return [Value(x, first.table if _is_float(x) else "") for x in results]
 
-    if is_alone or nested(equation) or not is_known(equation):
+    if is_alone or list_nested_jaxprs(equation) or not is_known(equation):
         warn(
             f"compute_dtype rounds the table {first.table!r} where the loss passes it to {primitive.name}; "
             f"to keep it exact, write compute_dtype=jd.MixedPrecision(dtype, keep={first.table!r})",
@@ -147,7 +147,7 @@ def find_tables(program: Any, candidates: Collection[int]) -> set[int]:
             arguments.append(None)
 
     tables: set[int] = set()
-    for equation, sources in uses_of(program, arguments):
+    for equation, sources in find_uses(program, arguments):
         if _is_table_use(equation):
             tables |= sources
     return tables

@@ -13,9 +13,9 @@ import jax.numpy as jnp
 
 from jaxdist import worker
 from jaxdist.execution.loss.model_calls import Inputs, Weights
-from jaxdist.jaxprs.editing import pruned
-from jaxdist.jaxprs.table import DRAWS, name_of
-from jaxdist.jaxprs.traversal import Sources, equations, nested, uses_of
+from jaxdist.jaxprs.editing import remove_dead_code
+from jaxdist.jaxprs.table import DRAWS, get_primitive_name
+from jaxdist.jaxprs.traversal import Sources, find_uses, list_nested_jaxprs, walk_equations
 from jaxdist.utils import keys
 from jaxdist.utils.keys import is_key, may_be_raw_key
 
@@ -79,13 +79,13 @@ def legacy_keys(program: Any, weights: Weights, inputs: Inputs) -> dict[int, boo
 
 def find_drawn_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:
     """The sources of the keys from which a jaxpr draws random numbers."""
-    uses = uses_of(program, arguments)
-    return {i for x, sources in uses if name_of(x) in DRAWS for i in sources}
+    uses = find_uses(program, arguments)
+    return {i for x, sources in uses if get_primitive_name(x) in DRAWS for i in sources}
 
 
 def _find_returned_sources(program: Any, arguments: Sequence[Sources]) -> set[int]:
     """The sources that a result with the type of a key depends on."""
-    _, needed = pruned(program, [*map(may_be_raw_key, program.out_avals)])
+    _, needed = remove_dead_code(program, [*map(may_be_raw_key, program.out_avals)])
     return {i for sources in compress(arguments, needed) for i in sources or ()}
 
 
@@ -95,11 +95,13 @@ def _is_only_wrapped(program: Any, position: int) -> bool:
     if any(x is variable for x in program.jaxpr.outvars):
         return False
 
-    for equation in equations(program, None):
-        name = name_of(equation)
+    for equation in walk_equations(program, None):
+        name = get_primitive_name(equation)
         for i, operand in enumerate(equation.invars):
             if operand is not variable or name == "random_wrap":
                 continue
-            if name not in ("jit", "scan") or not _is_only_wrapped(nested(equation)[0], i):
+            if name not in ("jit", "scan") or not _is_only_wrapped(
+                list_nested_jaxprs(equation)[0], i
+            ):
                 return False
     return True

@@ -15,7 +15,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.loss.declared_metrics import is_declared
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import error_texts, keys
@@ -140,7 +140,7 @@ def fails_under_mesh(trace: LossTrace, weights: Weights, inputs: Inputs) -> bool
 def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: Inputs) -> None:
     """Rejects model state that depends on a client's examples, or on the weights trained on them."""
     wanted = {key: jax.tree.map(lambda _, k=key: k == UPDATED, x) for key, x in aux.items()}
-    _, needed = pruned(program, [False, *jax.tree.leaves(wanted)])
+    _, needed = remove_dead_code(program, [False, *jax.tree.leaves(wanted)])
 
     # The arguments of the program begin with the trained weights, the frozen ones and the batch.
     trained_end = len(jax.tree.leaves(weights.trained))

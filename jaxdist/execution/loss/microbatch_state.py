@@ -9,7 +9,7 @@ import jax.numpy as jnp
 
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
-from jaxdist.jaxprs.table import name_of
+from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.utils import keys
 
@@ -39,7 +39,7 @@ def classify_updates(
 
 
 def _mark_finite_tests(equation: Any, operands: Sequence[Dependence]) -> Dependence:
-    is_test = name_of(equation) == "is_finite"
+    is_test = get_primitive_name(equation) == "is_finite"
     return Dependence.MEAN if is_test else max(operands, default=Dependence.NONE)
 
 

@@ -13,8 +13,8 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.jaxprs import Primitive, jaxpr_as_fun, primitives
-from jaxdist.jaxprs.editing import scan_of
-from jaxdist.jaxprs.table import scan_sizes
+from jaxdist.jaxprs.editing import run_scan
+from jaxdist.jaxprs.table import count_scan_operands
 
 SMALLEST = 1 << 20  # elements
 
@@ -47,7 +47,9 @@ def _dynamic_slice(options: dict[str, Any], x: Any, *_: Any) -> Callable[..., An
 
 
 def _scan(options: dict[str, Any], *shapes: Any) -> Callable[..., Any] | None:
-    large = {i for i, x in enumerate(shapes) if i >= sum(scan_sizes(options)) and _is_large(x)}
+    large = {
+        i for i, x in enumerate(shapes) if i >= sum(count_scan_operands(options)) and _is_large(x)
+    }
     row = partial(_of_bits, partial(lax.dynamic_index_in_dim, keepdims=False))
 
     def by_indices(*operands: jax.Array) -> list[Any]:
@@ -56,7 +58,7 @@ def _scan(options: dict[str, Any], *shapes: Any) -> Callable[..., Any] | None:
             return jaxpr_as_fun(options["jaxpr"])(*rows)
 
         indices = jnp.arange(options["length"])
-        return scan_of(
+        return run_scan(
             options, body, [indices if i in large else x for i, x in enumerate(operands)]
         )
 

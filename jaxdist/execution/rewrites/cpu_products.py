@@ -16,7 +16,7 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.jaxprs import primitives
-from jaxdist.jaxprs.editing import equation_of, shapes_of
+from jaxdist.jaxprs.editing import list_shapes, trace_equation
 
 # In JAX 0.12 the rewrite gains nothing.
 IS_NEEDED = jax.__version_info__ < (0, 11)
@@ -71,7 +71,7 @@ def arrange_products(equations: Sequence[Any]) -> list[Any]:
     @cache  # Layers of one shape have the same products.
     def trace(left: Operand, right: Operand, wanted_axis: int, precision: Any, *shapes: Any) -> Any:
         product = _choose_product(left, right, wanted_axis, precision)
-        return product and equation_of(jax.jit(product), *shapes)
+        return product and trace_equation(jax.jit(product), *shapes)
 
     def arrange(equation: Any) -> Any:
         if not _is_float32_product(equation):
@@ -85,7 +85,7 @@ def arrange_products(equations: Sequence[Any]) -> list[Any]:
         (result,) = equation.outvars
         wanted_axis = wanted_axes.get(id(result), result.aval.ndim - 1)
         precision = equation.params["precision"]
-        call = trace(*operands, wanted_axis, precision, *shapes_of(equation.invars))
+        call = trace(*operands, wanted_axis, precision, *list_shapes(equation.invars))
         if call is None:
             return equation
         return call.replace(

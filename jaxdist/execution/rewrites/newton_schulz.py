@@ -20,7 +20,7 @@ from jax import lax
 from jax.sharding import AbstractMesh, PartitionSpec, get_abstract_mesh
 
 from jaxdist.jaxprs import Literal, primitives
-from jaxdist.jaxprs.editing import equation_of, pruned, shapes_of
+from jaxdist.jaxprs.editing import list_shapes, remove_dead_code, trace_equation
 from jaxdist.utils import compat, patches
 from jaxdist.worker import layout, scope
 from jaxdist.worker.whole_matrices import Stack, map_matrices
@@ -161,7 +161,7 @@ def _recognized(equation: Any) -> tuple[_Call, list[InAxes]] | None:
 
     A derivative or another transformation keeps the name of an equation, so the jaxprs are compared.
     """
-    operands = shapes_of(equation.invars)
+    operands = list_shapes(equation.invars)
     for call in [*_stacks]:
         if call.mesh != get_abstract_mesh() or len(call.shapes) != len(operands):
             continue
@@ -170,14 +170,14 @@ def _recognized(equation: Any) -> tuple[_Call, list[InAxes]] | None:
         if expected != [x.shape for x in operands] or max(added) > added[0]:
             continue
         maps = [tuple(0 if n > d else None for n in added) for d in reversed(range(added[0]))]
-        again = equation_of(reduce(jax.vmap, maps, _marked(call)), *operands)
+        again = trace_equation(reduce(jax.vmap, maps, _marked(call)), *operands)
         if again and _text(again) == _text(equation):
             return call, maps
     return None
 
 
 def _text(equation: Any) -> str:
-    return str(pruned(equation.params["jaxpr"])[0])
+    return str(remove_dead_code(equation.params["jaxpr"])[0])
 
 
 def _replacements(alike: list[Any], rewrite: Rewrite) -> list[Any]:
@@ -185,14 +185,18 @@ def _replacements(alike: list[Any], rewrite: Rewrite) -> list[Any]:
     if (recognized := _recognized(alike[0])) is None:
         return []
     call, maps = recognized
-    plain, stack, (x, *others) = partial(_unmarked, call), _stacks[call], shapes_of(alike[0].invars)
+    plain, stack, (x, *others) = (
+        partial(_unmarked, call),
+        _stacks[call],
+        list_shapes(alike[0].invars),
+    )
     while maps and 0 not in maps[0][1:]:  # a map over the matrices alone makes the stack larger
         plain = jax.vmap(plain, maps.pop(0))
         stack = Stack(x.shape[len(maps) :], ((), *stack.names), (*(d + 1 for d in stack.matrix),))
     function = jax.jit(reduce(jax.vmap, maps, partial(_orthogonalize, rewrite(plain), stack)))
     size, result = stack.devices // math.gcd(stack.devices, stack.per_device), []
     for some in (alike[i : i + size] for i in range(0, len(alike), size)):
-        made = equation_of(function, [x] * len(some), *others)
+        made = trace_equation(function, [x] * len(some), *others)
         operands = [*(equation.invars[0] for equation in some), *some[0].invars[1:]]
         results = [equation.outvars[0] for equation in some]
         result.append(made.replace(invars=operands, outvars=results))

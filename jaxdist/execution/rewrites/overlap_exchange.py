@@ -18,8 +18,8 @@ from jax import lax
 from jax.core import ShapedArray
 
 from jaxdist.jaxprs import jaxpr_flops
-from jaxdist.jaxprs.editing import equation_of
-from jaxdist.jaxprs.traversal import equations, is_literal, nested
+from jaxdist.jaxprs.editing import trace_equation
+from jaxdist.jaxprs.traversal import is_literal, list_nested_jaxprs, walk_equations
 
 COLLECTIVES = {"psum", "reduce_scatter", "all_to_all", "all_gather", "ppermute"}
 
@@ -45,7 +45,7 @@ def pair_with_loops(block: Sequence[Any]) -> list[Any]:
         computed = [x for x in block[loop].outvars if x in used and _is_floating(x)]
         tied = [*messages, *computed]
 
-        barrier = equation_of(lax.optimization_barrier, [x.aval for x in tied])
+        barrier = trace_equation(lax.optimization_barrier, [x.aval for x in tied])
         new_names = dict(zip(tied, barrier.invars, strict=True))
         for index in (*phase, loop):
             outvars = [new_names.get(x, x) for x in block[index].outvars]
@@ -109,7 +109,7 @@ def _is_loop_of_products(equation: Any) -> bool:
 
 
 def _list_primitives(equation: Any) -> set[str]:
-    inner_equations = (x for body in nested(equation) for x in equations(body))
+    inner_equations = (x for body in list_nested_jaxprs(equation) for x in walk_equations(body))
     return {x.primitive.name for x in (equation, *inner_equations)}
 
 

@@ -19,9 +19,9 @@ from jax import lax
 from jax.sharding import PartitionSpec, get_abstract_mesh
 
 from jaxdist.jaxprs import jaxpr_as_fun, primitives
-from jaxdist.jaxprs.editing import equation_of, scan_of, with_equations
-from jaxdist.jaxprs.table import scan_sizes
-from jaxdist.jaxprs.traversal import equations, is_literal
+from jaxdist.jaxprs.editing import replace_equations, run_scan, trace_equation
+from jaxdist.jaxprs.table import count_scan_operands
+from jaxdist.jaxprs.traversal import is_literal, walk_equations
 
 # The operations that give the same result on each layer as on the stack.
 ELEMENTWISE = ("convert_element_type", "sharding_constraint", "is_finite")
@@ -156,7 +156,7 @@ def _unwrap(equation: Any) -> Any:
     if equation.primitive.name != "shard_map" or len(equation.invars) != 1:
         return equation
     options = equation.params
-    first, *others = [*equations(options["jaxpr"], None)] or [equation]
+    first, *others = [*walk_equations(options["jaxpr"], None)] or [equation]
     axes = first.params.get("axis_name", first.params.get("axes"))
     is_between_workers = axes == get_abstract_mesh().manual_axes
     is_plain = not others and options["in_specs"] == options["out_specs"]
@@ -186,7 +186,7 @@ def _can_move(producer: Any, reduction: Reduction) -> bool:
     if not is_supported or producer.primitive is primitives.jit_p:
         return is_supported
 
-    _, carried = scan_sizes(producer.params)
+    _, carried = count_scan_operands(producer.params)
     is_stack_split = any(map(_splits_stack, (*reduction.steps, reduction.equation)))
     scatters_stack = params.get("scatter_dimension") == 0
     return reduction.result >= carried and not is_stack_split and not scatters_stack
@@ -204,14 +204,14 @@ def _with_reductions(producer: Any, reductions: Sequence[Reduction], *, all_redu
         if not is_scan:
             inner = jax.make_jaxpr(body)(*operands)
             hoist = partial(hoist_reductions, all_reduce=all_reduce)
-            return jaxpr_as_fun(with_equations(inner, hoist))(*operands)
+            return jaxpr_as_fun(replace_equations(inner, hoist))(*operands)
 
-        results = scan_of(producer.params, body, operands)
+        results = run_scan(producer.params, body, operands)
         for index, reduction in enumerate(reductions, start=len(producer.outvars)):
             if reduction.kind == "reduce_and":
                 results[index] = lax.reduce_and(results[index], (0,))
         return results
 
-    new_equation = equation_of(jax.jit(call), *(x.aval for x in producer.invars))
+    new_equation = trace_equation(jax.jit(call), *(x.aval for x in producer.invars))
     reduced = [x.equation.outvars[0] for x in reductions]
     return new_equation.replace(invars=producer.invars, outvars=[*producer.outvars, *reduced])

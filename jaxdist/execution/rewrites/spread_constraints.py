@@ -14,7 +14,7 @@ from jax import lax
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
 from jaxdist.jaxprs import Primitive
-from jaxdist.jaxprs.editing import equation_of
+from jaxdist.jaxprs.editing import trace_equation
 from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts
@@ -27,7 +27,7 @@ def find_primitive() -> Primitive:
     # JAX replaces a mesh that is set only by one of the same size, or by none.
     with tracing_without_mesh(), jax.sharding.use_abstract_mesh(mesh):
         constrain_array = partial(lax.with_sharding_constraint, shardings=PartitionSpec())
-        return equation_of(constrain_array, np.zeros(1, np.float32)).primitive
+        return trace_equation(constrain_array, np.zeros(1, np.float32)).primitive
 
 
 def constrain(layouts: Layouts, options: dict[str, Any], x: Any) -> Callable[..., Any] | None:

@@ -54,9 +54,9 @@ from jaxdist.execution.rewrites import (
 )
 from jaxdist.execution.rewrites.overlap_gradients import hoist_reductions
 from jaxdist.jaxprs import Primitive, jaxpr_as_fun, primitives
-from jaxdist.jaxprs.editing import equation_of, shapes_of, with_equations
-from jaxdist.jaxprs.table import CALLS, CONTROL_FLOW, hidden_body, name_of
-from jaxdist.jaxprs.traversal import call_traced, equations, is_jaxpr
+from jaxdist.jaxprs.editing import list_shapes, replace_equations, trace_equation
+from jaxdist.jaxprs.table import CALLS, CONTROL_FLOW, find_hidden_body, get_primitive_name
+from jaxdist.jaxprs.traversal import call_traced, is_jaxpr, walk_equations
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts
@@ -184,7 +184,7 @@ def _rewriter(by: Rules, passes: Sequence[Pass], sums_by_layer: bool) -> Callabl
         if type(value) is tuple:
             return tuple(map(rewrite, value))
         if is_jaxpr(value) and id(value) not in known:
-            known[id(value)] = with_equations(value, change), value  # keeps its id taken
+            known[id(value)] = replace_equations(value, change), value  # keeps its id taken
         return known[id(value)][0] if is_jaxpr(value) else value
 
     def change(equations: Sequence[Any]) -> list[Any]:
@@ -196,12 +196,14 @@ def _rewriter(by: Rules, passes: Sequence[Pass], sums_by_layer: bool) -> Callabl
 
     def each(equation: Any) -> Any:
         # Kernels and a user's `shard_map` stay as they are.
-        if name_of(equation) in CALLS or name_of(equation) in CONTROL_FLOW:
+        if get_primitive_name(equation) in CALLS or get_primitive_name(equation) in CONTROL_FLOW:
             equation = equation.replace(params={k: rewrite(x) for k, x in equation.params.items()})
-        made, body = replacement(equation), hidden_body(equation)
-        if body is not None and name_of(equation) == "remat2":
-            made = equation_of(jax.jit(jaxpr_as_fun(rewrite(body))), *shapes_of(equation.invars))
-        elif body is not None and any(map(replacement, equations(body))):
+        made, body = replacement(equation), find_hidden_body(equation)
+        if body is not None and get_primitive_name(equation) == "remat2":
+            made = trace_equation(
+                jax.jit(jaxpr_as_fun(rewrite(body))), *list_shapes(equation.invars)
+            )
+        elif body is not None and any(map(replacement, walk_equations(body))):
             warnings.warn(HIDDEN, stacklevel=2)
         return made.replace(invars=equation.invars, outvars=equation.outvars) if made else equation
 
@@ -215,14 +217,14 @@ def _rewriter(by: Rules, passes: Sequence[Pass], sums_by_layer: bool) -> Callabl
     def traced(primitive: Primitive, options: Any, *kinds: Any) -> Any:
         operands = [jax.ShapeDtypeStruct(*kind) for kind in kinds]
         function = by[primitive](dict(options), *operands)
-        return function and equation_of(jax.jit(function), *operands)
+        return function and trace_equation(jax.jit(function), *operands)
 
     return rewrite
 
 
 @cache
 def _callback_primitive() -> Primitive:
-    return equation_of(lambda: jax.pure_callback(tuple, ())).primitive
+    return trace_equation(lambda: jax.pure_callback(tuple, ())).primitive
 
 
 def _callback_on_each_device(options: dict[str, Any], *_: Any) -> Any:

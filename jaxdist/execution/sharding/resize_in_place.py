@@ -21,7 +21,7 @@ from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.state_sharding import default_rule, model_axes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import Params
 from jaxdist.worker import AXIS, layout
@@ -212,7 +212,7 @@ def _run_in_parts(
     subprograms = []
     for part in parts:
         is_computed = [i in part for i in range(len(outputs))]
-        subprograms.append(pruned(program, is_computed))
+        subprograms.append(remove_dead_code(program, is_computed))
 
     for number, part in enumerate(parts):
         subprogram, is_needed = subprograms[number]

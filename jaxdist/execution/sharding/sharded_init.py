@@ -26,8 +26,8 @@ from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.state_sharding import largest_axis, parameter_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs import ClosedJaxpr, Literal
-from jaxdist.jaxprs.table import name_of
-from jaxdist.jaxprs.traversal import call_traced, equations
+from jaxdist.jaxprs.table import get_primitive_name
+from jaxdist.jaxprs.traversal import call_traced, walk_equations
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import error_texts
 from jaxdist.utils.any_mesh import explicit
@@ -55,7 +55,7 @@ class TracedParams:
     @property
     def inputs(self) -> list[Any]:
         """All that the result depends on: the constants, and the literals in the jaxpr, such as seeds."""
-        operands = [x for equation in equations(self.program, None) for x in equation.invars]
+        operands = [x for equation in walk_equations(self.program, None) for x in equation.invars]
         return [*self.constants, *(x.val for x in operands if isinstance(x, Literal))]
 
     @property
@@ -146,12 +146,12 @@ def _find_requested_shardings(
 ) -> dict[int, NamedSharding]:
     """The shardings of `jax.jit(..., out_shardings=...)` and of constraints, by the ids of their results."""
     requested = {}
-    for equation in equations(program, None):
+    for equation in walk_equations(program, None):
         options = equation.params
         shardings = options.get("out_shardings", ())
-        if reads_constraints and name_of(equation) == "sharding_constraint":
+        if reads_constraints and get_primitive_name(equation) == "sharding_constraint":
             shardings = [options["sharding"]]
-        elif reads_constraints and name_of(equation) == "device_put":
+        elif reads_constraints and get_primitive_name(equation) == "device_put":
             shardings = options["devices"]
 
         for result, sharding in zip(equation.outvars, shardings, strict=False):

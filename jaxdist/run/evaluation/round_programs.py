@@ -17,8 +17,8 @@ from jaxdist.execution.sharding.placement import put_batch
 from jaxdist.execution.sharding.state_sharding import model_axes
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.jaxprs.questions import Answer, calls_host
-from jaxdist.jaxprs.table import name_of
-from jaxdist.jaxprs.traversal import equations
+from jaxdist.jaxprs.table import get_primitive_name
+from jaxdist.jaxprs.traversal import walk_equations
 from jaxdist.run.evaluation import row_meshes
 from jaxdist.run.evaluation.batch_placement import (
     batch_shardings,
@@ -187,7 +187,9 @@ class Scheduler:
 
         joined = self.compile_on(row_meshes.join_rows(mesh))
         # XLA cannot partition a kernel over an axis for which its author has not provided.
-        has_kernel = any(name_of(x) == "pallas_call" for x in equations(traced.jaxpr))
+        has_kernel = any(
+            get_primitive_name(x) == "pallas_call" for x in walk_equations(traced.jaxpr)
+        )
         can_join = full.size > 1 and (EXAMPLES in mesh.shape or not has_kernel)
         can_join = can_join and self._try_tracing(joined, params, batch) is not None
         if calls_host(traced.jaxpr) is not Answer.NO:

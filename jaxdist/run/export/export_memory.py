@@ -9,7 +9,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint.orbax_arrays import CONCURRENT_BYTES
 from jaxdist.execution.trainer import Trainer
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.run.export.exported_model import names_of
 from jaxdist.storage.mapped_arrays import COPIED_BYTES
 from jaxdist.worker.shapes import size_bytes
@@ -25,7 +25,11 @@ def export_bytes(trainer: Trainer, state: State, metadata: Mapping[str, Any]) ->
     arrays, results = jax.tree.leaves(state), jax.tree.leaves(model)
 
     def inputs(*indices: int) -> list[Any]:
-        return [*compress(arrays, pruned(traced, [i in indices for i in range(len(results))])[1])]
+        return [
+            *compress(
+                arrays, remove_dead_code(traced, [i in indices for i in range(len(results))])[1]
+            )
+        ]
 
     read, config = inputs(*range(len(results))), metadata.get("config")
     if not (isinstance(config, Mapping) and "vocab_size" in config):

@@ -13,9 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxdist.jaxprs.editing import scan_of
-from jaxdist.jaxprs.table import ANY_CALLS, name_of, scan_sizes
-from jaxdist.jaxprs.traversal import closed, interpret, is_jaxpr, nested
+from jaxdist.jaxprs.editing import run_scan
+from jaxdist.jaxprs.table import ANY_CALLS, count_scan_operands, get_primitive_name
+from jaxdist.jaxprs.traversal import close_jaxpr, interpret, is_jaxpr, list_nested_jaxprs
 from jaxdist.utils.keys import is_key
 
 # These primitives change only the type of an array, on a mesh of one device.
@@ -88,7 +88,7 @@ def to_operations(jaxpr: Any) -> dict[str, Any] | None:
 
 def _operations(program: Any) -> dict[str, Any]:
     steps: list[Any] = []
-    count = len(closed(program).in_avals)
+    count = len(close_jaxpr(program).in_avals)
 
     def append(name: str, operands: list[Any], options: list[Any], results: int) -> range:
         nonlocal count
@@ -107,14 +107,14 @@ def _operations(program: Any) -> dict[str, Any]:
         )
 
     def apply(equation: Any, operands: list[Any]) -> Sequence[Any]:
-        if (name := name_of(equation)) in ANY_CALLS:
-            return interpret(nested(equation)[0], operands, apply, constant)
+        if (name := get_primitive_name(equation)) in ANY_CALLS:
+            return interpret(list_nested_jaxprs(equation)[0], operands, apply, constant)
         if name in UNCHANGED:
             return operands
         if any(is_key(x.aval) for x in equation.outvars):
             raise KeyError(name)  # The data of a key have one more axis.
         chosen = [_as_json(equation.params[option]) for option in STEPS[name][0]]
-        chosen += scan_sizes(equation.params) if name == "scan" else []
+        chosen += count_scan_operands(equation.params) if name == "scan" else []
         return append(name, operands, chosen, len(equation.outvars))
 
     return {"results": interpret(program, range(count), apply, constant), "steps": steps}
@@ -146,7 +146,7 @@ def _run(program: Mapping[str, Any], arrays: Sequence[jax.Array]) -> list[jax.Ar
 
 def _scan(x: Sequence[Any], body: Any, length: int, reverse: bool, fixed: int, carried: int) -> Any:
     options = {"num_consts": fixed, "num_carry": carried, "length": length, "reverse": reverse}
-    return scan_of(options, lambda *given: _run(body, given), x)
+    return run_scan(options, lambda *given: _run(body, given), x)
 
 
 def _gather(

@@ -24,7 +24,7 @@ from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import jaxpr_as_fun
-from jaxdist.jaxprs.editing import pruned
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
 from jaxdist.run.export.exported_model import (
@@ -179,7 +179,7 @@ def _from_state(
     # The indices are also results, so that the program keeps them as arguments if it does not need them.
     given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
     closed = jax.make_jaxpr(model)(data, *given)
-    closed, used = pruned(closed)
+    closed, used = remove_dead_code(closed)
     signature = orbax_arrays.describe_leaves(orbax_arrays.leaves_with_paths(state))
     made = readout_ir.to_operations(closed)
     if made is None:

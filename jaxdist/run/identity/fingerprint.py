@@ -30,10 +30,10 @@ from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, digests
-from jaxdist.jaxprs.digests import versions
+from jaxdist.jaxprs.digests import collect_versions
 from jaxdist.jaxprs.questions import Answer, draws_numbers, has_custom_derivative
-from jaxdist.jaxprs.table import name_of
-from jaxdist.jaxprs.traversal import equations
+from jaxdist.jaxprs.table import get_primitive_name
+from jaxdist.jaxprs.traversal import walk_equations
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.early_stopping import get_settings
@@ -77,13 +77,13 @@ def of(config: Config, checked: Checked) -> Fingerprint:
     has_all = checked.has_all
     stream = experiment.task.stream
     made: Fingerprint = {
-        "versions": versions(),
+        "versions": collect_versions(),
         "chip": jax.local_devices()[0].device_kind,
         "parameters": _of_parameters(experiment, checked.initial),
-        "stream": digests.of_function(stream.batch) if _is_users(stream) else "",
-        "stop": digests.of_function(config.stop),
+        "stream": digests.digest_function(stream.batch) if _is_users(stream) else "",
+        "stop": digests.digest_function(config.stop),
         "evaluations": _evaluations(experiment, checked),
-        "evaluation_settings": digests.of_texts(
+        "evaluation_settings": digests.digest_texts(
             _list_settings(x.compute) for _, x in sorted(experiment.task.evaluations.items())
         ),
     }
@@ -92,7 +92,7 @@ def of(config: Config, checked: Checked) -> Fingerprint:
         # One digest for all shards, of which there may be millions.
         sizes = np.array([*map(len, stream.shards)])
         shards = np.concatenate([shard[:SAMPLED] for shard in stream.shards[:MOST_SHARDS]])
-        made["stream"] += digests.of_function(stream.visit)
+        made["stream"] += digests.digest_function(stream.visit)
         arrays["examples"] = [stream.examples, sizes, shards]
         made |= _of_large_arrays(ALL_EXAMPLES, stream.examples)
     if experiment.task.data_digest:
@@ -150,7 +150,7 @@ def count_examples(batch: Any) -> int | None:
 def _of_large_arrays(name: str, tree: Any) -> Fingerprint:
     """The checksum of the arrays of which `_of_tree` reads only a sample; empty if there are none."""
     arrays = [x for x in jax.tree.leaves(tree) if x.nbytes > digests.WHOLE_BYTES]
-    return {name: digests.of_all_values(arrays) or SAMPLED_ONLY} if arrays else {}
+    return {name: digests.checksum_arrays(arrays) or SAMPLED_ONLY} if arrays else {}
 
 
 def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
@@ -165,7 +165,7 @@ def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
         parts = {UNTRACED: f"{type(error).__name__}: {error}".splitlines()[0][:200]}
     numbers = sorted(x for x in constants if isinstance(x, float))[:MOST_NUMBERS]
     uses = [constants[number] for number in numbers]
-    every = digests.of_texts(sorted(map(str, constants)))
+    every = digests.digest_texts(sorted(map(str, constants)))
     return {**parts, "numbers": numbers, "uses": uses, "constants": every}
 
 
@@ -237,26 +237,26 @@ def _of_step(
     except Exception:  # Some operations cannot be mapped over the workers of a device.
         trace = partial(trace, devices=trainer.workers)
         step, others = trace(loss.result)
-        made["versions"] = {**versions(), "devices": jax.device_count()}
+        made["versions"] = {**collect_versions(), "devices": jax.device_count()}
     operations: set[str] = set()
-    parts = [digests.of_program(x, constants, operations) for x in (*programs, step)]
+    parts = [digests.digest_program(x, constants, operations) for x in (*programs, step)]
     result, metric_places = _split_off_metrics(loss.result)
     training_parts = parts
     if metric_places:
-        training_parts = [digests.of_program(x, left_out=metric_places) for x in programs]
-        training_parts.append(digests.of_program(trace(result, only_step=True)[0]))
+        training_parts = [digests.digest_program(x, left_out=metric_places) for x in programs]
+        training_parts.append(digests.digest_program(trace(result, only_step=True)[0]))
     return {
         **made,
         **others,
-        WITHOUT_METRICS: digests.of_texts(training_parts),
-        "step": digests.of_texts(parts),
+        WITHOUT_METRICS: digests.digest_texts(training_parts),
+        "step": digests.digest_texts(parts),
         # Activation checkpointing changes the jaxpr of a gradient, but not the digest of the loss.
-        "forward": digests.of_texts([parts[0], parts[-1]]),
+        "forward": digests.digest_texts([parts[0], parts[-1]]),
         "operations": sorted(operations),
         "is_random": draws_numbers(loss.program),
         "remat": _describe_remat(loss.program),
         DEFAULT_REMAT: any(map(_is_default_policy, _list_policies(loss.program))),
-        NAMED_ARRAYS: "name" in map(name_of, equations(loss.program)),
+        NAMED_ARRAYS: "name" in map(get_primitive_name, walk_equations(loss.program)),
     }
 
 
@@ -282,7 +282,7 @@ def _split_off_metrics(result: Any) -> tuple[Any, list[int]]:
 
 
 def _list_policies(loss: ClosedJaxpr) -> list[Any]:
-    return [x.params["policy"] for x in equations(loss) if name_of(x) == "remat2"]
+    return [x.params["policy"] for x in walk_equations(loss) if get_primitive_name(x) == "remat2"]
 
 
 def _is_default_policy(policy: Any) -> bool:
@@ -294,7 +294,9 @@ def _describe_remat(loss: ClosedJaxpr) -> str:
     policies = _list_policies(loss)
     if not policies:
         return ""
-    return digests.of_texts((as_json(policy), digests.of_function(policy)) for policy in policies)
+    return digests.digest_texts(
+        (as_json(policy), digests.digest_function(policy)) for policy in policies
+    )
 
 
 def _trace_with_stand_in(
@@ -339,8 +341,8 @@ def _trace_with_stand_in(
         own_mesh = state_sharding.default_mesh(spec.workers, jax.local_devices()[:1])
         init = partial(program.build(spec, own_mesh).start, ())
         return step.jaxpr, {
-            "readout": digests.of_program(read(state)),
-            "initial_state": digests.of_program(jax.make_jaxpr(init_leaves)(params)),
+            "readout": digests.digest_program(read(state)),
+            "initial_state": digests.digest_program(jax.make_jaxpr(init_leaves)(params)),
             HYPERPARAMETERS: compute_initial_values(init, params, state),
         }
 
@@ -348,7 +350,7 @@ def _trace_with_stand_in(
 def _of_parameters(experiment: Experiment, initial: Any) -> str | list[float]:
     """The norm and some random projections of a sample of the parameters, or the digest of their jaxpr."""
     if isinstance(initial, TracedParams):
-        return digests.of_program(initial.program)
+        return digests.digest_program(initial.program)
     return project_arrays(jax.tree.leaves(split(initial, experiment.task.untrained)))
 
 
@@ -356,7 +358,7 @@ def project_arrays(arrays: Iterable[Any]) -> list[float]:
     """The norm of a sample of some arrays, which does not depend on their order, and four projections."""
     parts = [np.zeros(0)]
     for leaf in arrays:
-        flat = digests.on_host(leaf).reshape(-1)
+        flat = digests.to_numpy(leaf).reshape(-1)
         sample = flat[np.linspace(0, flat.size - 1, min(flat.size, SAMPLED)).astype(int)]
         sample = np.nan_to_num(sample.astype(np.complex128), posinf=0, neginf=0)
         # arcsinh compresses large values, so that a seed or a counter does not hide the weights.
@@ -370,14 +372,14 @@ def _evaluations(experiment: Experiment, checked: Checked) -> str:
     parts = (
         (
             name,
-            digests.of_program(checked.evaluations[name].program),
-            digests.of_function(evaluation.compute),
+            digests.digest_program(checked.evaluations[name].program),
+            digests.digest_function(evaluation.compute),
             evaluation.merge,
             evaluation.per_worker,
         )
         for name, evaluation in experiment.task.evaluations.items()
     )
-    return digests.of_texts(sorted(parts))
+    return digests.digest_texts(sorted(parts))
 
 
 def list_examples(batches: Any) -> Any:
@@ -432,10 +434,10 @@ def _is_users(stream: Any) -> bool:
 
 
 def _first_row(x: Any) -> np.ndarray:
-    return digests.on_host(x)[:1]
+    return digests.to_numpy(x)[:1]
 
 
 def _of_tree(tree: Any) -> str:
     name = partial(jax.tree_util.keystr, simple=True, separator="/")
     leaves = jax.tree_util.tree_leaves_with_path(tree)
-    return digests.of_texts((name(path), digests.of_array(x)) for path, x in leaves)
+    return digests.digest_texts((name(path), digests.digest_array(x)) for path, x in leaves)

@@ -136,7 +136,7 @@ def fingerprint(batch: Any) -> str:
     paths, _ = jax.tree_util.tree_flatten_with_path(batch)
     parts = [
         f"{jax.tree_util.keystr(path)} {x.dtype} {x.shape}".encode() + x.tobytes()
-        for path, x in ((path, digests.on_host(leaf)) for path, leaf in paths)
+        for path, x in ((path, digests.to_numpy(leaf)) for path, leaf in paths)
     ]
     return _short(b"".join(parts))
 

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.adapter.split_model import SplitModel, make_other_views, merge
-from jaxdist.jaxprs.digests import shapes_text
+from jaxdist.jaxprs.digests import describe_shapes
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, model_shapes
 from jaxdist.run.identity import handshake
@@ -40,7 +40,7 @@ def signature(experiment: Experiment) -> dict[str, Any]:
         "resident": as_json(experiment.resident),
         "stop": as_json(experiment.stop),
         "execution": as_json(experiment.execution),
-        "parameters": shapes_text(model_shapes(experiment)),
+        "parameters": describe_shapes(model_shapes(experiment)),
         "data": handshake.data_fingerprint(task.stream),
         "evaluations": [*task.evaluations],
         "joint": joint and {"job": joint.site, "jobs": joint.sites},
@@ -74,7 +74,7 @@ def _other_descriptions(experiment: Experiment) -> list[str]:
             lambda x: jnp.asarray(x) if isinstance(x, float) else x, merge(params)
         )
         forms.append(jax.tree.map(lambda x: x if hasattr(x, "dtype") else None, numbers))
-    return [*map(shapes_text, forms), *_without_plain_arrays(params)]
+    return [*map(describe_shapes, forms), *_without_plain_arrays(params)]
 
 
 def _without_plain_arrays(params: Any) -> list[str]:
@@ -84,6 +84,6 @@ def _without_plain_arrays(params: Any) -> list[str]:
     pairs = zip(params.layout.entries, params.arrays, strict=True)
     rest = params.layout.build([None if entry.is_plain else x for entry, x in pairs])
     return [
-        shapes_text(rest),
-        *([] if params.layout.structure.has_cycle else [shapes_text(merge(rest))]),
+        describe_shapes(rest),
+        *([] if params.layout.structure.has_cycle else [describe_shapes(merge(rest))]),
     ]

@@ -26,13 +26,13 @@ def sketch_tree(tree: Any) -> list[Any]:
     exact_parts = []
     projections = []
     for path, leaf in jax.tree.leaves_with_path(tree):
-        array = digests.on_host(leaf)
+        array = digests.to_numpy(leaf)
         if jnp.issubdtype(array.dtype, jnp.floating):
             exact_parts.append((jax.tree_util.keystr(path), array.dtype, array.shape))
             projections.append(_project(np.concatenate(digests.sample_blocks(array))))
         else:
-            exact_parts.append((jax.tree_util.keystr(path), digests.of_array(array)))
-    return [digests.of_texts(exact_parts), *projections]
+            exact_parts.append((jax.tree_util.keystr(path), digests.digest_array(array)))
+    return [digests.digest_texts(exact_parts), *projections]
 
 
 def measure_distance(part: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> float | None:

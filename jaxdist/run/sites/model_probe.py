@@ -9,7 +9,7 @@ import numpy as np
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.loss.signatures import call_loss
 from jaxdist.execution.one_model import wrap_in_mesh
-from jaxdist.jaxprs.digests import shapes_text
+from jaxdist.jaxprs.digests import describe_shapes
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.loop.prepared_run import PreparedRun
@@ -88,7 +88,7 @@ def probe(run: PreparedRun) -> dict[str, Any]:
     tolerance = HALF_TOLERANCE if "f16[" in text else TOLERANCE
     return {
         "function": PREDICT if predict else LOSS,
-        "inputs": shapes_text(
+        "inputs": describe_shapes(
             jax.tree.map(lambda x: _make_up_examples(x, axes, repeats[:1]), example)
         ),
         "sketch": [norm * tolerance, *projections],

@@ -95,7 +95,7 @@ def write(
             **_describe_optimizers(run),
             **_inherit_probe(joint),
             **model_facts,
-            STOP: [hash_versions(), digests.of_function(run.config.stop)],
+            STOP: [hash_versions(), digests.digest_function(run.config.stop)],
         }
         keys = read_keys(joint)
         is_member = agreement.has_joined(joint.root, context.folder)

@@ -14,7 +14,7 @@ from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import ClosedJaxpr, digests
-from jaxdist.jaxprs.traversal import constants_in
+from jaxdist.jaxprs.traversal import walk_constants
 from jaxdist.sites.exchange import optimizer_keys
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
@@ -40,7 +40,7 @@ def find_optimizer_constants(trainer: Trainer, state: State) -> list[float]:
     init, update = _trace_local_optimizer(workers, params, state, are_keys)
     outer_step = jax.make_jaxpr(programs.replay, static_argnums=2)(agreed, mean, 1.0)
 
-    numbers = (x for x in constants_in(init, update, outer_step) if np.ndim(x) == 0)
+    numbers = (x for x in walk_constants(init, update, outer_step) if np.ndim(x) == 0)
     floats = (x for x in numbers if jnp.issubdtype(jnp.result_type(x), jnp.floating))
     # Some optimizers use NaN as a placeholder, and NaN would be unequal to itself.
     return sorted({float(f"{float(x):.6g}") for x in floats if not math.isnan(x)})
@@ -72,8 +72,8 @@ def digest_formulas(trainer: Trainer, state: State, *, merged: int = 1) -> dict[
     # Earlier releases included the keys in the digest of the initial state.
     init_name = "initial state apart from its keys" if any(are_keys) else "initial state"
     return {
-        "local optimizer": digests.of_program(update),
-        init_name: digests.of_program(init),
+        "local optimizer": digests.digest_program(update),
+        init_name: digests.digest_program(init),
         **digest_outer_step(workers, state),
     }
 
@@ -84,7 +84,7 @@ def digest_outer_step(workers: SiteWorkers, state: State) -> dict[str, str]:
     mean = _drop_shardings(programs.trace_message(state).mean)
     agreed = _drop_shardings(jax.eval_shape(programs.read_agreed, state))
     step = _move_to_one_device(workers, 1).map(workers.outer_step.step, (None, None), None)
-    return {OUTER: digests.of_program(jax.make_jaxpr(step)(mean, agreed))}
+    return {OUTER: digests.digest_program(jax.make_jaxpr(step)(mean, agreed))}
 
 
 def _drop_shardings(tree: PyTree) -> PyTree:

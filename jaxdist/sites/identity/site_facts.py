@@ -10,7 +10,7 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.algorithms.features.decays import describe_decay
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.jaxprs import digests
-from jaxdist.jaxprs.digests import shapes_text
+from jaxdist.jaxprs.digests import describe_shapes
 from jaxdist.processes import barriers
 from jaxdist.sites import checks, consortium
 from jaxdist.sites.exchange import earlier_training, protocol_config
@@ -68,7 +68,7 @@ def collect_common_facts(
         "steps": config.steps,
         # The meaning is compared before the parameters, because their shapes follow from it.
         **{f"{MEANING}{name}": x for name, x in meaning.items()},
-        "parameters": shapes_text(params),
+        "parameters": describe_shapes(params),
         "compressor": repr(joint.compressor),
         "reducer": repr(outer.reducer),
         "personal": [],
@@ -78,7 +78,7 @@ def collect_common_facts(
         # A private site may need more for itself, and still trains with the others.
         "min_sites": joint.min_sites or checks.choose_min_sites(joint, outer),
         "weight given": bool(config.weight),
-        "client_weights": digests.of_texts([repr(outer.weights)]) if outer.weights else None,
+        "client_weights": digests.digest_texts([repr(outer.weights)]) if outer.weights else None,
         **consortium.describe_terms(joint),
         **earlier_training.describe_origin(joint),
         **protocol_config.describe_route(joint, outer, params, recorded),
@@ -97,7 +97,7 @@ def name_formulas(formulas: Mapping[str, str]) -> dict[str, str]:
 
 def hash_versions() -> str:
     """A digest of the versions that can change a traced program."""
-    return digests.of_texts(sorted(digests.versions().items()))
+    return digests.digest_texts(sorted(digests.collect_versions().items()))
 
 
 def join(

@@ -110,7 +110,7 @@ def check_local_step(workers: SiteWorkers, state: State) -> None:
             return algorithm.gradient_at(state)
 
         mapped = workers.map(take_step, (program.STATE_AXES, program.STATE_AXES), 0)
-        return digests.of_program(jax.make_jaxpr(mapped)(state, state))
+        return digests.digest_program(jax.make_jaxpr(mapped)(state, state))
 
     if algorithm.name == "federated" and digest_step(0) != digest_step(1):
         raise Refused(

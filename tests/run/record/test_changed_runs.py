@@ -225,7 +225,7 @@ def test_a_sweep_of_a_script_rejects_runs_of_other_code(tmp_path):
 def test_a_digest_has_the_arrays_inside_of_loops_and_calls(around):
     def digest(last):
         table = np.array([1, 2, last], np.float32)
-        return digests.of_program(jax.make_jaxpr(around(lambda x: x + table))(jnp.ones(3)))
+        return digests.digest_program(jax.make_jaxpr(around(lambda x: x + table))(jnp.ones(3)))
 
     assert digest(3) == digest(3) != digest(4)
 
@@ -243,7 +243,11 @@ def test_a_large_array_is_sampled_from_end_to_end():
     zeros = np.zeros((5000, 1000), np.float32)
     last = zeros.copy()
     last[-1, -1] = 1
-    assert digests.of_array(zeros.T) == digests.of_array(zeros.T.copy()) != digests.of_array(last.T)
+    assert (
+        digests.digest_array(zeros.T)
+        == digests.digest_array(zeros.T.copy())
+        != digests.digest_array(last.T)
+    )
 
 
 def test_the_first_of_several_processes_traces_the_same_step(monkeypatch):
