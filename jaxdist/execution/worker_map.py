@@ -24,6 +24,7 @@ from jaxdist.execution.rewrites import (
     cpu_products,
     overlap_exchange,
     product_algorithms,
+    rewriter,
     xla_rewrites,
 )
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
@@ -112,11 +113,11 @@ def over_workers(
         return lax.scan(lambda state, batch: block(index, state, batch), state, batches)
 
     one_device = many_blocks if scan else block
-    if xla_rewrites.enabled(reproducible=reproducible):
+    if xla_rewrites.is_enabled(reproducible=reproducible):
         device = mesh.devices.flat[0] if isinstance(mesh, Mesh) else None
         on_cpu = device is not None and device.platform == "cpu"
         spread = mesh.size > mesh.shape[axis]
-        rules = xla_rewrites.rules(
+        rules = xla_rewrites.choose_rules(
             lanes=lanes,
             on_cpu=on_cpu,
             spread=spread,
@@ -125,7 +126,7 @@ def over_workers(
             is_mapped=axes.is_mapped,
             device=device,
         )
-        passes: list[xla_rewrites.Pass] = []
+        passes: list[rewriter.Pass] = []
         # The form of a product depends on its shape, and so on the number of lanes.
         if tuned and cpu_products.IS_NEEDED and on_cpu and not spread and not reproducible:
             passes.append(cpu_products.arrange_products)
@@ -133,7 +134,7 @@ def over_workers(
             passes.append(partial(product_algorithms.warn_of_bfloat16, device))
         if pairs_exchange:
             passes.append(overlap_exchange.pair_with_loops)
-        one_device = xla_rewrites.rewritten(
+        one_device = rewriter.apply_rewrites(
             one_device, rules, passes=passes, sums_by_layer=sums_by_layer
         )
 

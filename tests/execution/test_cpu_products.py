@@ -12,7 +12,7 @@ import pytest
 import jaxdist as jd
 from jaxdist.execution import program
 from jaxdist.execution.rewrites import cpu_products
-from jaxdist.execution.rewrites.xla_rewrites import rewritten
+from jaxdist.execution.rewrites.rewriter import apply_rewrites
 from jaxdist.execution.sharding.state_sharding import default_mesh
 
 SIZES = {"b": 2, "c": 3, "i": 16, "j": 2, "k": 5, "l": 3, "m": 7, "n": 32}
@@ -25,7 +25,7 @@ def _any_size(monkeypatch):
 
 
 def arranged(function):
-    return rewritten(function, {}, passes=[cpu_products.arrange_products])
+    return apply_rewrites(function, {}, passes=[cpu_products.arrange_products])
 
 
 def is_rewritten(function, *args):

@@ -9,7 +9,8 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
+from jaxdist.execution.rewrites.rewriter import apply_rewrites
+from jaxdist.execution.rewrites.xla_rewrites import choose_rules
 from jaxdist.models.attention import attend
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
@@ -44,9 +45,9 @@ def asks_for_algorithm(function, *arguments):
     ],
 )
 def test_a_step_asks_only_for_the_algorithms_of_its_device(device, dtype, has_algorithm):
-    chosen = rules(lanes=1, on_cpu=False, spread=False, reproducible=False, device=device)
+    chosen = choose_rules(lanes=1, on_cpu=False, spread=False, reproducible=False, device=device)
     gradient = jax.grad(lambda x: jax.nn.dot_product_attention(x, x, x).sum())
-    assert asks_for_algorithm(rewritten(gradient, chosen), X.astype(dtype)) == has_algorithm
+    assert asks_for_algorithm(apply_rewrites(gradient, chosen), X.astype(dtype)) == has_algorithm
 
 
 def test_our_attention_needs_no_step_to_run_on_a_t4(monkeypatch):

@@ -12,12 +12,13 @@ from cases import one_in
 from jax import lax
 
 import jaxdist as jd
-from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
+from jaxdist.execution.rewrites.rewriter import apply_rewrites
+from jaxdist.execution.rewrites.xla_rewrites import choose_rules
 from jaxdist.execution.sharding.state_sharding import default_mesh
 
 # As users compile; the default lane compiles without LLVM's optimizations.
 OPTIMIZED = {"xla_backend_optimization_level": 3, "xla_llvm_disable_expensive_passes": False}
-on_cpu = partial(rules, lanes=1, on_cpu=True, spread=False, reproducible=False)
+on_cpu = partial(choose_rules, lanes=1, on_cpu=True, spread=False, reproducible=False)
 
 IMAGES = {"window_strides": (2, 1), "padding": ((1, 2), (0, 1))}
 CASES = {
@@ -59,12 +60,12 @@ def test_convolutions_have_the_same_numbers_alone_and_for_each_worker_of_each_ru
             for array, axis in zip((x, kernel), axes, strict=True)
         ]
         workers = jax.vmap(slopes, axes)
-        both = workers, rewritten(workers, on_cpu(lanes=3))
+        both = workers, apply_rewrites(workers, on_cpu(lanes=3))
         expected, result = (jax.jit(jax.vmap(f, axes))(*given) for f in both)
         for a, b in zip(expected, result, strict=True):
             np.testing.assert_allclose(b, a, rtol=1e-4, atol=1e-4)
     alone = x[0, 0], kernel[0, 0]
-    for a, b in zip(slopes(*alone), rewritten(slopes, on_cpu())(*alone), strict=True):
+    for a, b in zip(slopes(*alone), apply_rewrites(slopes, on_cpu())(*alone), strict=True):
         np.testing.assert_allclose(b, a, rtol=1e-4, atol=1e-4)
 
 
@@ -76,7 +77,7 @@ def test_a_convolution_with_negative_padding_reads_only_its_operand():
             options = {"lhs_dilation": (dilation,), "dimension_numbers": ("NCH", "OIH", "NCH")}
             return lax.conv_general_dilated(x, kernel, (1,), [padding], **options).sum()
 
-        return rewritten(of, on_cpu())(jnp.ones((1, 1, 2)))
+        return apply_rewrites(of, on_cpu())(jnp.ones((1, 1, 2)))
 
     # One number less at one end, and one zero more at the other.
     assert total((-1, 1)) == 2 * sum(range(2, 9)) - 2
@@ -108,7 +109,7 @@ def layers(x, y):
 @pytest.mark.medium
 def test_products_over_adjacent_axes_sum_over_one():
     x, y = np.random.default_rng(0).uniform(1, 2, (2, 2, 3, 4))
-    joined = rewritten(layers, on_cpu())
+    joined = apply_rewrites(layers, on_cpu())
     before, after = (str(jax.make_jaxpr(f)(x, y)) for f in (layers, joined))
     adjacent, apart = r"\[0, 1\], \[0, 1\]|\[1, 2\], \[1, 2\]", r"\[0, 2\], \[0, 2\]"
     assert len(re.findall(adjacent, before)) == 3
@@ -149,7 +150,7 @@ def test_a_product_is_rounded_before_it_is_added():
         return a * b + c, a**2 + c
 
     expected = a * b + c, a * a + c
-    for function, same in ((both, False), (rewritten(both, on_cpu(reproducible=True)), True)):
+    for function, same in ((both, False), (apply_rewrites(both, on_cpu(reproducible=True)), True)):
         results = jax.jit(function, compiler_options=OPTIMIZED)(a, b, c)
         assert [np.array_equal(x, y) for x, y in zip(results, expected, strict=True)] == [same] * 2
 
@@ -162,7 +163,7 @@ def test_a_quotient_is_no_product_with_a_reciprocal():
         return a[:, None] / b[None], a / b[0]
 
     # Some versions of XLA do so where a divisor is the same for many numbers.
-    exact = rewritten(quotients, on_cpu(reproducible=True))
+    exact = apply_rewrites(quotients, on_cpu(reproducible=True))
     results = jax.jit(exact, compiler_options=OPTIMIZED)(a, b)
     jax.tree.map(np.testing.assert_array_equal, results, quotients(a, b))
 

@@ -17,7 +17,8 @@ from support.source_tree import python_files
 
 import jaxdist as jd
 from jaxdist.execution.jit_cache_key import as_static_function
-from jaxdist.execution.rewrites.xla_rewrites import rewritten, rules
+from jaxdist.execution.rewrites.rewriter import apply_rewrites
+from jaxdist.execution.rewrites.xla_rewrites import choose_rules
 from jaxdist.jaxprs import questions
 from jaxdist.jaxprs.digests import digest_program
 from jaxdist.jaxprs.jaxpr_flops import flops
@@ -166,8 +167,8 @@ def is_upgraded(request):
 
 def test_a_sum_inside_a_call_is_rewritten_or_there_is_a_warning(is_upgraded):
     def total(wrap):
-        wide = rules(lanes=1, on_cpu=True, spread=False, reproducible=False)
-        function = rewritten(wrap(lambda x: lax.reduce_sum(x, (0, 1))), wide)
+        wide = choose_rules(lanes=1, on_cpu=True, spread=False, reproducible=False)
+        function = apply_rewrites(wrap(lambda x: lax.reduce_sum(x, (0, 1))), wide)
         return float(function(np.ones((64, 64), jnp.bfloat16)))
 
     assert total(jax.checkpoint) == 4096

@@ -80,7 +80,9 @@ def kernels(mode, target, *command):
 
 
 if __name__ == "__main__":
-    rules = xla_rewrites.rules
+    rules = xla_rewrites.choose_rules
     with emulated_cudnn.installed() as patch:
-        patch.setattr(xla_rewrites, "rules", lambda **given: rules(**given | {"on_cpu": False}))
+        patch.setattr(
+            xla_rewrites, "choose_rules", lambda **given: rules(**given | {"on_cpu": False})
+        )
         print(json.dumps([*kernels(*sys.argv[1:])]))

@@ -31,7 +31,7 @@ DEPENDS_ON_GPU = re.compile(r"dot_general|convolution|custom_call|scatter|bf16|x
 
 def pose_as(gpu, patch):
     backend = jax.default_backend
-    rules = xla_rewrites.rules
+    rules = xla_rewrites.choose_rules
     list_kernels = attention_kernels._choices
 
     def name_backend():
@@ -46,7 +46,9 @@ def pose_as(gpu, patch):
 
     patch.setattr(jax, "default_backend", name_backend)
     patch.setattr(jax.Device, "compute_capability", gpu.compute_capability, raising=False)
-    patch.setattr(xla_rewrites, "rules", lambda **x: rules(**x | {"on_cpu": False, "device": gpu}))
+    patch.setattr(
+        xla_rewrites, "choose_rules", lambda **x: rules(**x | {"on_cpu": False, "device": gpu})
+    )
     patch.setattr(compiler_options, "get_platform", lambda mesh: "gpu")
     patch.setattr(attention_kernels, "_choices", lambda jaxpr, platform: list_kernels(jaxpr, "gpu"))
     patch.setattr(cpu_attention, "is_on_one_cpu", lambda: False)

@@ -12,54 +12,56 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from jaxdist.execution.rewrites.rewriter import Replacement, Rule
 from jaxdist.jaxprs import Primitive, jaxpr_as_fun, primitives
 from jaxdist.jaxprs.editing import run_scan
 from jaxdist.jaxprs.table import count_scan_operands
 
-SMALLEST = 1 << 20  # elements
+# An array with fewer elements is sliced as it is.
+SMALLEST = 1 << 20
 
 
-def rules() -> dict[Primitive, Callable[..., Any]]:
+def choose_rules() -> dict[Primitive, Rule]:
     """The rules for `xla_rewrites`; none for a version of JAX that does not need them."""
     if jax.__version_info__ >= (0, 11):
         return {}
-    return {primitives.scan_p: _scan, primitives.dynamic_slice_p: _dynamic_slice}
+    return {primitives.scan_p: _rewrite_scan, primitives.dynamic_slice_p: _rewrite_slice}
 
 
-def _is_large(x: Any) -> bool:
+def _is_large(x: jax.ShapeDtypeStruct) -> bool:
     return x.dtype == jnp.bfloat16 and x.size >= SMALLEST
 
 
-def _of_bits(take: Callable[..., jax.Array], x: jax.Array, *indices: jax.Array) -> jax.Array:
+def _slice_bits(take: Callable[..., jax.Array], x: jax.Array, *indices: jax.Array) -> jax.Array:
     # The barrier keeps the cast inside the loop, where it is fused with the slice.
     x, indices = lax.optimization_barrier((x, indices))
-    return lax.bitcast_convert_type(
-        take(lax.bitcast_convert_type(x, jnp.uint16), *indices), x.dtype
-    )
+    bits = lax.bitcast_convert_type(x, jnp.uint16)
+    return lax.bitcast_convert_type(take(bits, *indices), x.dtype)
 
 
-def _dynamic_slice(options: dict[str, Any], x: Any, *_: Any) -> Callable[..., Any] | None:
-    return (
-        partial(_of_bits, partial(primitives.dynamic_slice_p.bind, **options))
-        if _is_large(x)
-        else None
-    )
+def _rewrite_slice(
+    params: dict[str, Any], x: jax.ShapeDtypeStruct, *_: jax.ShapeDtypeStruct
+) -> Replacement | None:
+    if not _is_large(x):
+        return None
+    return partial(_slice_bits, partial(primitives.dynamic_slice_p.bind, **params))
 
 
-def _scan(options: dict[str, Any], *shapes: Any) -> Callable[..., Any] | None:
-    large = {
-        i for i, x in enumerate(shapes) if i >= sum(count_scan_operands(options)) and _is_large(x)
-    }
-    row = partial(_of_bits, partial(lax.dynamic_index_in_dim, keepdims=False))
+def _rewrite_scan(params: dict[str, Any], *shapes: jax.ShapeDtypeStruct) -> Replacement | None:
+    """Scans over indices in place of each large array, whose row the body then takes itself."""
+    first_stacked = sum(count_scan_operands(params))
+    large = {i for i, x in enumerate(shapes) if i >= first_stacked and _is_large(x)}
+    if not large:
+        return None
+    take_row = partial(_slice_bits, partial(lax.dynamic_index_in_dim, keepdims=False))
 
-    def by_indices(*operands: jax.Array) -> list[Any]:
-        def body(*given: jax.Array) -> list[Any]:
-            rows = (row(operands[i], x) if i in large else x for i, x in enumerate(given))
-            return jaxpr_as_fun(options["jaxpr"])(*rows)
+    def scan_by_indices(*operands: jax.Array) -> list[jax.Array]:
+        def body(*inputs: jax.Array) -> list[jax.Array]:
+            rows = [take_row(operands[i], x) if i in large else x for i, x in enumerate(inputs)]
+            return jaxpr_as_fun(params["jaxpr"])(*rows)
 
-        indices = jnp.arange(options["length"])
-        return run_scan(
-            options, body, [indices if i in large else x for i, x in enumerate(operands)]
-        )
+        indices = jnp.arange(params["length"])
+        new_operands = [indices if i in large else x for i, x in enumerate(operands)]
+        return run_scan(params, body, new_operands)
 
-    return by_indices if large else None
+    return scan_by_indices

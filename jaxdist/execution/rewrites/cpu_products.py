@@ -7,15 +7,15 @@ be the left one, and the order is chosen that transposes fewer numbers.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist.jaxprs import primitives
+from jaxdist.jaxprs import JaxprEqn, get_array_type, primitives
 from jaxdist.jaxprs.editing import list_shapes, trace_equation
 
 # In JAX 0.12 the rewrite gains nothing.
@@ -25,7 +25,8 @@ LEAST_REUSE = 200
 SHORTEST_SIDE = 128
 # The slower library loses most where the rows of an operand have a multiple of this length.
 SLOW_STRIDE = 256
-CACHE_LINE = 16  # numbers in float32
+# A cache line holds so many numbers in float32.
+CACHE_LINE = 16
 
 
 class Operand(NamedTuple):
@@ -58,7 +59,7 @@ class Operand(NamedTuple):
         return [self.shape[axis] for axis in axes]
 
 
-def arrange_products(equations: Sequence[Any]) -> list[Any]:
+def arrange_products(equations: Sequence[JaxprEqn]) -> list[JaxprEqn]:
     """Replaces the products among some equations that XLA would compute slowly."""
     stored_axes = {}
     wanted_axes = {}
@@ -69,21 +70,28 @@ def arrange_products(equations: Sequence[Any]) -> list[Any]:
             wanted_axes[id(equation.invars[0])] = order[-1]
 
     @cache  # Layers of one shape have the same products.
-    def trace(left: Operand, right: Operand, wanted_axis: int, precision: Any, *shapes: Any) -> Any:
+    def trace(
+        left: Operand,
+        right: Operand,
+        wanted_axis: int,
+        precision: lax.PrecisionLike,
+        *shapes: jax.ShapeDtypeStruct,
+    ) -> JaxprEqn | None:
         product = _choose_product(left, right, wanted_axis, precision)
-        return product and trace_equation(jax.jit(product), *shapes)
+        return None if product is None else trace_equation(jax.jit(product), *shapes)
 
-    def arrange(equation: Any) -> Any:
+    def arrange(equation: JaxprEqn) -> JaxprEqn:
         if not _is_float32_product(equation):
             return equation
-        operands = [
-            Operand(x.aval.shape, (*batch,), (*summed,), stored_axes.get(id(x), x.aval.ndim - 1))
-            for x, summed, batch in zip(
-                equation.invars, *equation.params["dimension_numbers"], strict=True
-            )
-        ]
+        summed_axes, batch_axes = equation.params["dimension_numbers"]
+        operands = []
+        for x, summed, batch in zip(equation.invars, summed_axes, batch_axes, strict=True):
+            shape = get_array_type(x).shape
+            innermost = stored_axes.get(id(x), len(shape) - 1)
+            operands.append(Operand(shape, tuple(batch), tuple(summed), innermost))
+
         (result,) = equation.outvars
-        wanted_axis = wanted_axes.get(id(result), result.aval.ndim - 1)
+        wanted_axis = wanted_axes.get(id(result), get_array_type(result).ndim - 1)
         precision = equation.params["precision"]
         call = trace(*operands, wanted_axis, precision, *list_shapes(equation.invars))
         if call is None:
@@ -95,13 +103,17 @@ def arrange_products(equations: Sequence[Any]) -> list[Any]:
     return [arrange(equation) for equation in equations]
 
 
-def _is_float32_product(equation: Any) -> bool:
+def _is_float32_product(equation: JaxprEqn) -> bool:
     if equation.primitive is not primitives.dot_general_p:
         return False
-    return all(x.aval.dtype == jnp.float32 for x in (*equation.invars, *equation.outvars))
+    return all(
+        get_array_type(x).dtype == jnp.float32 for x in (*equation.invars, *equation.outvars)
+    )
 
 
-def _choose_product(left: Operand, right: Operand, wanted_axis: int, precision: Any) -> Any:
+def _choose_product(
+    left: Operand, right: Operand, wanted_axis: int, precision: lax.PrecisionLike
+) -> Callable[[jax.Array, jax.Array], jax.Array] | None:
     """The function that replaces a product whose result is needed with this innermost axis, or None."""
     rows = math.prod(left.sizes(left.free))
     columns = math.prod(right.sizes(right.free))
@@ -146,7 +158,7 @@ def pays_off(rows: int, columns: int, depth: int, *, moved: int) -> bool:
 
 
 def _multiply(
-    x: jax.Array, left: Operand, y: jax.Array, right: Operand, *, precision: Any
+    x: jax.Array, left: Operand, y: jax.Array, right: Operand, *, precision: lax.PrecisionLike
 ) -> jax.Array:
     """The product as matrices `[*batch, free axes of x, free axes of y]`."""
     x = _view_as_matrices(x, left)

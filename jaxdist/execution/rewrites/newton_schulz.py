@@ -19,7 +19,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import AbstractMesh, PartitionSpec, get_abstract_mesh
 
-from jaxdist.jaxprs import Literal, primitives
+from jaxdist.jaxprs import JaxprEqn, Literal, primitives
 from jaxdist.jaxprs.editing import list_shapes, remove_dead_code, trace_equation
 from jaxdist.utils import compat, patches
 from jaxdist.worker import layout, scope
@@ -57,7 +57,8 @@ _stacks: dict[_Call, Stack] = {}
 @contextlib.contextmanager
 def marking() -> Iterator[None]:
     """Marks the Newton-Schulz iterations that are traced inside, if a worker has several devices."""
-    if not get_abstract_mesh().auto_axes or (muon := compat.muon()) is None:
+    muon = compat.muon() if get_abstract_mesh().auto_axes else None
+    if muon is None:
         yield
         return
     with patches.replaced(muon, "orthogonalize_via_newton_schulz", _mark):
@@ -68,27 +69,35 @@ def marking() -> Iterator[None]:
 def _mark(function: Callable[..., jax.Array], x: jax.Array, *args: Any, **kwargs: Any) -> jax.Array:
     if not layout.axes():
         return function(x, *args, **kwargs)
+
     leaves, structure = jax.tree.flatten(((x, *args), kwargs))
     arrays = [leaf for leaf in leaves if isinstance(leaf, jax.Array | np.ndarray)]
     constants = tuple(None if isinstance(leaf, jax.Array | np.ndarray) else leaf for leaf in leaves)
-    call = _Call(function, structure, constants, (*map(np.shape, arrays),), get_abstract_mesh())
+    shapes = tuple(np.shape(array) for array in arrays)
+    call = _Call(function, structure, constants, shapes, get_abstract_mesh())
     # Small arrays are marked too, because `leafwise.by_layer` compares the jaxprs of two sizes.
-    result = _marked(call)(*arrays)
+    result = _make_marked_function(call)(*arrays)
     if not layout.is_split(x.size):
         return result
-    given = inspect.signature(function).bind(x, *args, **kwargs).arguments
-    matrix = (0, 1) if x.ndim == 2 else jax.tree.leaves(given["dimension_numbers"])
-    names = layout.axes_by_dimension(layout.infer_spec(x.shape), x.ndim)
-    if any(names):
-        names = layout.axes_by_dimension(
-            layout.complete_spec(x.shape, names, layout.axes()), x.ndim
-        )
-    _stacks[call] = stack = Stack(x.shape, (*names,), (*sorted(d % x.ndim for d in matrix),))
+
+    arguments = inspect.signature(function).bind(x, *args, **kwargs).arguments
+    matrix_dimensions = (0, 1) if x.ndim == 2 else jax.tree.leaves(arguments["dimension_numbers"])
+    stack = _describe_stack(x, matrix_dimensions)
+    _stacks[call] = stack
     _warn_of_large(stack, x.dtype.itemsize)
     return result
 
 
-def _unmarked(call: _Call, *arrays: jax.Array) -> jax.Array:
+def _describe_stack(x: jax.Array, matrix_dimensions: Sequence[int]) -> Stack:
+    """How the matrices in an array lie on the devices of a worker."""
+    names = layout.axes_by_dimension(layout.infer_spec(x.shape), x.ndim)
+    if any(names):
+        spec = layout.complete_spec(x.shape, names, layout.axes())
+        names = layout.axes_by_dimension(spec, x.ndim)
+    return Stack(x.shape, tuple(names), tuple(sorted(d % x.ndim for d in matrix_dimensions)))
+
+
+def _call_optax(call: _Call, *arrays: jax.Array) -> jax.Array:
     remaining = iter(arrays)
     leaves = [next(remaining) if x is None else x for x in call.constants]
     args, kwargs = jax.tree.unflatten(call.structure, leaves)
@@ -96,12 +105,12 @@ def _unmarked(call: _Call, *arrays: jax.Array) -> jax.Array:
 
 
 @cache
-def _marked(call: _Call) -> Callable[..., jax.Array]:
+def _make_marked_function(call: _Call) -> Callable[..., jax.Array]:
     """The call as a function of its arrays, which is one equation of a jaxpr."""
 
     @jax.jit
     def newton_schulz(*arrays: jax.Array) -> jax.Array:
-        return _unmarked(call, *arrays)
+        return _call_optax(call, *arrays)
 
     return newton_schulz
 
@@ -109,9 +118,9 @@ def _marked(call: _Call) -> Callable[..., jax.Array]:
 def _warn_of_large(stack: Stack, itemsize: int) -> None:
     """Warns if what a device needs of one matrix is more than its share of all parameters."""
     sides = [stack.shape[d] for d in stack.matrix]
-    needed = min(sides) ** 2 if _stays_split(stack, arrays=1) else math.prod(sides)
+    elements = min(sides) ** 2 if _stays_split(stack, arrays=1) else math.prod(sides)
+    needed = 3 * elements  # A device holds the matrix, its next iterate and their products.
     share = sum(math.prod(shape) for shape, _ in scope.current().layouts) / layout.device_count()
-    needed *= 3  # the matrix, its next iterate and their products
     if needed > share:
         layout.warn_if_replicated(
             f"Muon, for a matrix of shape {sides},",
@@ -121,8 +130,8 @@ def _warn_of_large(stack: Stack, itemsize: int) -> None:
 
 
 def distribute(
-    equations: Sequence[Any], otherwise: Callable[[Any], Any], rewrite: Rewrite
-) -> list[Any]:
+    equations: Sequence[JaxprEqn], otherwise: Callable[[JaxprEqn], JaxprEqn], rewrite: Rewrite
+) -> list[JaxprEqn]:
     """Replaces the marked equations of a jaxpr.
 
     Args:
@@ -135,16 +144,16 @@ def distribute(
         if not is_marked:
             result += map(otherwise, adjacent)
             continue
-        for alike in _grouped([*adjacent]):
-            result += _replacements(alike, rewrite) or map(otherwise, alike)
+        for group in _group_equations(list(adjacent)):
+            result += _replace_group(group, rewrite) or map(otherwise, group)
     return result
 
 
-def _is_marked(equation: Any) -> bool:
+def _is_marked(equation: JaxprEqn) -> bool:
     return equation.primitive is primitives.jit_p and equation.params["name"] == "newton_schulz"
 
 
-def _grouped(equations: list[Any]) -> list[list[Any]]:
+def _group_equations(equations: list[JaxprEqn]) -> list[list[JaxprEqn]]:
     """Groups the equations that differ only in their matrices, unless one needs the result of another."""
     results = {id(x) for equation in equations for x in equation.outvars}
     if any(id(x) in results for equation in equations for x in equation.invars):
@@ -156,51 +165,73 @@ def _grouped(equations: list[Any]) -> list[list[Any]]:
     return [*groups.values()]
 
 
-def _recognized(equation: Any) -> tuple[_Call, list[InAxes]] | None:
+def _recognize_call(equation: JaxprEqn) -> tuple[_Call, list[InAxes]] | None:
     """The call that an equation computes, and the `in_axes` of each `jax.vmap` around it, innermost first.
 
     A derivative or another transformation keeps the name of an equation, so the jaxprs are compared.
     """
     operands = list_shapes(equation.invars)
-    for call in [*_stacks]:
+    for call in list(_stacks):
         if call.mesh != get_abstract_mesh() or len(call.shapes) != len(operands):
             continue
-        added = [x.ndim - len(shape) for x, shape in zip(operands, call.shapes, strict=True)]
-        expected = [(*operands[0].shape[:n], *x) for n, x in zip(added, call.shapes, strict=True)]
-        if expected != [x.shape for x in operands] or max(added) > added[0]:
+        maps = _infer_maps(operands, call.shapes)
+        if maps is None:
             continue
-        maps = [tuple(0 if n > d else None for n in added) for d in reversed(range(added[0]))]
-        again = trace_equation(reduce(jax.vmap, maps, _marked(call)), *operands)
-        if again and _text(again) == _text(equation):
+        expected = trace_equation(reduce(jax.vmap, maps, _make_marked_function(call)), *operands)
+        if expected and _format_body(expected) == _format_body(equation):
             return call, maps
     return None
 
 
-def _text(equation: Any) -> str:
-    return str(remove_dead_code(equation.params["jaxpr"])[0])
+def _infer_maps(
+    operands: Sequence[jax.ShapeDtypeStruct], shapes: Sequence[tuple[int, ...]]
+) -> list[InAxes] | None:
+    """The `in_axes` of the maps that give some shapes the leading axes of these operands; None if none do."""
+    added_ranks = [x.ndim - len(shape) for x, shape in zip(operands, shapes, strict=True)]
+    leading_shape = operands[0].shape
+    mapped_shapes = [
+        (*leading_shape[:rank], *shape) for rank, shape in zip(added_ranks, shapes, strict=True)
+    ]
+    if mapped_shapes != [x.shape for x in operands] or max(added_ranks) > added_ranks[0]:
+        return None
+    return [
+        tuple(0 if rank > depth else None for rank in added_ranks)
+        for depth in reversed(range(added_ranks[0]))
+    ]
 
 
-def _replacements(alike: list[Any], rewrite: Rewrite) -> list[Any]:
+def _format_body(equation: JaxprEqn) -> str:
+    body, _ = remove_dead_code(equation.params["jaxpr"])
+    return str(body)
+
+
+def _replace_group(group: list[JaxprEqn], rewrite: Rewrite) -> list[JaxprEqn]:
     """An equation for each set of arrays whose matrices fill their rounds; none if the call is unknown."""
-    if (recognized := _recognized(alike[0])) is None:
+    recognized = _recognize_call(group[0])
+    if recognized is None:
         return []
     call, maps = recognized
-    plain, stack, (x, *others) = (
-        partial(_unmarked, call),
-        _stacks[call],
-        list_shapes(alike[0].invars),
-    )
-    while maps and 0 not in maps[0][1:]:  # a map over the matrices alone makes the stack larger
-        plain = jax.vmap(plain, maps.pop(0))
-        stack = Stack(x.shape[len(maps) :], ((), *stack.names), (*(d + 1 for d in stack.matrix),))
-    function = jax.jit(reduce(jax.vmap, maps, partial(_orthogonalize, rewrite(plain), stack)))
-    size, result = stack.devices // math.gcd(stack.devices, stack.per_device), []
-    for some in (alike[i : i + size] for i in range(0, len(alike), size)):
-        made = trace_equation(function, [x] * len(some), *others)
-        operands = [*(equation.invars[0] for equation in some), *some[0].invars[1:]]
-        results = [equation.outvars[0] for equation in some]
-        result.append(made.replace(invars=operands, outvars=results))
-    return result
+    x, *others = list_shapes(group[0].invars)
+
+    iterate = partial(_call_optax, call)
+    stack = _stacks[call]
+    # A map over the matrices alone makes the stack larger.
+    while maps and 0 not in maps[0][1:]:
+        iterate = jax.vmap(iterate, maps.pop(0))
+        matrix_dimensions = tuple(d + 1 for d in stack.matrix)
+        stack = Stack(x.shape[len(maps) :], ((), *stack.names), matrix_dimensions)
+    function = jax.jit(reduce(jax.vmap, maps, partial(_orthogonalize, rewrite(iterate), stack)))
+
+    # So many arrays together have the same number of matrices for every device.
+    array_count = stack.devices // math.gcd(stack.devices, stack.per_device)
+    replacements = []
+    for start in range(0, len(group), array_count):
+        equations = group[start : start + array_count]
+        replacement = trace_equation(function, [x] * len(equations), *others)
+        operands = [*(equation.invars[0] for equation in equations), *equations[0].invars[1:]]
+        results = [equation.outvars[0] for equation in equations]
+        replacements.append(replacement.replace(invars=operands, outvars=results))
+    return replacements
 
 
 def _stays_split(stack: Stack, *, arrays: int) -> bool:
@@ -214,17 +245,25 @@ def _orthogonalize(
     function: Callable[..., jax.Array], stack: Stack, arrays: list[jax.Array], *others: jax.Array
 ) -> list[jax.Array]:
     """Calls optax's function for each array, in the layout that sends least."""
-    during = [() if d in stack.matrix else names for d, names in enumerate(stack.names)]
+    working_names = [() if d in stack.matrix else names for d, names in enumerate(stack.names)]
     if _stays_split(stack, arrays=len(arrays)):
+        # All mesh axes of the matrix split its long side.
         long = max(stack.matrix, key=lambda d: stack.shape[d])
-        during[long] = sum((stack.names[d] for d in stack.matrix if d != long), stack.names[long])
+        other_names = [name for d in stack.matrix if d != long for name in stack.names[d]]
+        working_names[long] = (*stack.names[long], *other_names)
     elif len(arrays) * stack.per_device > 1:
         return map_matrices(function, stack, arrays, *others)
     # Otherwise every device computes the only matrix, so that no result has to be sent.
 
-    def moved(x: jax.Array, source: Any, target: Any) -> jax.Array:
-        x = lax.with_sharding_constraint(x, PartitionSpec(*source))
-        return lax.with_sharding_constraint(x, PartitionSpec(*target))
+    results = []
+    for x in arrays:
+        result = function(_reshard(x, stack.names, working_names), *others)
+        results.append(_reshard(result, working_names, stack.names))
+    return results
 
-    results = (function(moved(x, stack.names, during), *others) for x in arrays)
-    return [moved(x, during, stack.names) for x in results]
+
+def _reshard(
+    x: jax.Array, source: Sequence[tuple[str, ...]], target: Sequence[tuple[str, ...]]
+) -> jax.Array:
+    x = lax.with_sharding_constraint(x, PartitionSpec(*source))
+    return lax.with_sharding_constraint(x, PartitionSpec(*target))

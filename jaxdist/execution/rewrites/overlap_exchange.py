@@ -11,20 +11,19 @@ pass. The results stay the same, because only the order of independent equations
 import heapq
 from collections.abc import Iterator, Sequence
 from graphlib import TopologicalSorter
-from typing import Any
 
 import jax.numpy as jnp
 from jax import lax
 from jax.core import ShapedArray
 
-from jaxdist.jaxprs import jaxpr_flops
+from jaxdist.jaxprs import JaxprEqn, Literal, Var, get_array_type, jaxpr_flops
 from jaxdist.jaxprs.editing import trace_equation
-from jaxdist.jaxprs.traversal import is_literal, list_nested_jaxprs, walk_equations
+from jaxdist.jaxprs.traversal import list_nested_jaxprs, walk_equations
 
 COLLECTIVES = {"psum", "reduce_scatter", "all_to_all", "all_gather", "ppermute"}
 
 
-def pair_with_loops(block: Sequence[Any]) -> list[Any]:
+def pair_with_loops(block: Sequence[JaxprEqn]) -> list[JaxprEqn]:
     """The equations of one jaxpr, with a barrier after each phase of its exchange and the loop for it."""
     if not any(map(_is_collective, block)) or any(map(_uses_reference, block)):
         return [*block]
@@ -54,7 +53,7 @@ def pair_with_loops(block: Sequence[Any]) -> list[Any]:
     return [*_sort_topologically(result)]
 
 
-def _find_phases_and_loops(block: Sequence[Any]) -> tuple[list[list[int]], list[int]]:
+def _find_phases_and_loops(block: Sequence[JaxprEqn]) -> tuple[list[list[int]], list[int]]:
     """The indices of the collectives that wait for no loop, and of the loops that wait for none of these.
 
     The collectives of one phase have the same number of others before them.
@@ -62,7 +61,7 @@ def _find_phases_and_loops(block: Sequence[Any]) -> tuple[list[list[int]], list[
     phases: dict[int, list[int]] = {}
     loops = []
     after_loop = set()
-    earlier_phases: dict[Any, int] = {}
+    earlier_phases: dict[Var, int] = {}
     for index, equation in enumerate(block):
         operands = _get_operands(equation)
         phase = max((earlier_phases.get(x, 0) for x in operands), default=0)
@@ -79,7 +78,7 @@ def _find_phases_and_loops(block: Sequence[Any]) -> tuple[list[list[int]], list[
     return [*phases.values()], loops
 
 
-def _sort_topologically(block: Sequence[Any]) -> Iterator[Any]:
+def _sort_topologically(block: Sequence[JaxprEqn]) -> Iterator[JaxprEqn]:
     """Yields the equations in their order, except that each waits for its operands."""
     producers = {x: index for index, equation in enumerate(block) for x in equation.outvars}
     sorter: TopologicalSorter[int] = TopologicalSorter()
@@ -96,31 +95,31 @@ def _sort_topologically(block: Sequence[Any]) -> Iterator[Any]:
         sorter.done(first)
 
 
-def _is_collective(equation: Any) -> bool:
+def _is_collective(equation: JaxprEqn) -> bool:
     """Whether an equation is a collective, or the `shard_map` that calls one shard by shard."""
     if equation.primitive.name == "shard_map":
         return not COLLECTIVES.isdisjoint(_list_primitives(equation))
     return equation.primitive.name in COLLECTIVES
 
 
-def _is_loop_of_products(equation: Any) -> bool:
+def _is_loop_of_products(equation: JaxprEqn) -> bool:
     """Whether an equation is or calls a scan, and has matrix products or convolutions."""
     return "scan" in _list_primitives(equation) and jaxpr_flops.count_equation_flops(equation) > 0
 
 
-def _list_primitives(equation: Any) -> set[str]:
+def _list_primitives(equation: JaxprEqn) -> set[str]:
     inner_equations = (x for body in list_nested_jaxprs(equation) for x in walk_equations(body))
     return {x.primitive.name for x in (equation, *inner_equations)}
 
 
-def _uses_reference(equation: Any) -> bool:
+def _uses_reference(equation: JaxprEqn) -> bool:
     """Whether an equation may read or write a `jax.Ref`, whose order the operands do not show."""
     return not all(isinstance(x.aval, ShapedArray) for x in equation.invars)
 
 
-def _is_floating(variable: Any) -> bool:
-    return jnp.issubdtype(variable.aval.dtype, jnp.floating)
+def _is_floating(variable: Var) -> bool:
+    return jnp.issubdtype(get_array_type(variable).dtype, jnp.floating)
 
 
-def _get_operands(equation: Any) -> list[Any]:
-    return [x for x in equation.invars if not is_literal(x)]
+def _get_operands(equation: JaxprEqn) -> list[Var]:
+    return [x for x in equation.invars if not isinstance(x, Literal)]

@@ -18,13 +18,16 @@ import jax
 from jax import lax
 from jax.sharding import PartitionSpec, get_abstract_mesh
 
-from jaxdist.jaxprs import jaxpr_as_fun, primitives
+from jaxdist.jaxprs import Atom, JaxprEqn, get_array_type, jaxpr_as_fun, primitives
 from jaxdist.jaxprs.editing import replace_equations, run_scan, trace_equation
 from jaxdist.jaxprs.table import count_scan_operands
 from jaxdist.jaxprs.traversal import is_literal, walk_equations
 
 # The operations that give the same result on each layer as on the stack.
 ELEMENTWISE = ("convert_element_type", "sharding_constraint", "is_finite")
+
+# The equations that read each variable.
+Readers = dict[Atom, list[JaxprEqn]]
 
 
 class Reduction(NamedTuple):
@@ -38,9 +41,9 @@ class Reduction(NamedTuple):
     """
 
     result: int
-    steps: tuple[Any, ...]
-    equation: Any
-    constraint: Any = None
+    steps: tuple[JaxprEqn, ...]
+    equation: JaxprEqn
+    constraint: JaxprEqn | None = None
 
     @property
     def kind(self) -> str:
@@ -50,15 +53,18 @@ class Reduction(NamedTuple):
     def apply(self, results: Sequence[jax.Array], *, stacked: bool) -> jax.Array:
         """Reduces the result of the call or, if the results will be `stacked`, that of one iteration."""
 
-        def get_spec(equation: Any) -> PartitionSpec:
-            return PartitionSpec(*_get_layout(equation)[int(stacked) :])
+        # One iteration lacks the first dimension of the stack.
+        missing_dimensions = 1 if stacked else 0
+
+        def get_spec(equation: JaxprEqn) -> PartitionSpec:
+            return PartitionSpec(*_get_layout(equation)[missing_dimensions:])
 
         x = results[self.result]
         for step in self.steps:
             if step.primitive is lax.sharding_constraint_p:
                 x = lax.with_sharding_constraint(x, get_spec(step))
             elif step.primitive is primitives.convert_element_type_p:
-                x = lax.convert_element_type(x, step.outvars[0].aval.dtype)
+                x = lax.convert_element_type(x, get_array_type(step.outvars[0]).dtype)
             else:
                 x = lax.is_finite(x)
         if self.kind == "reduce_and":
@@ -67,7 +73,7 @@ class Reduction(NamedTuple):
         collective = _unwrap(self.equation)
         params = dict(collective.params)
         if self.kind == "reduce_scatter":
-            params["scatter_dimension"] -= stacked
+            params["scatter_dimension"] -= missing_dimensions
         send = partial(collective.primitive.bind, **params)
         if collective is self.equation:
             return send(x)
@@ -83,7 +89,7 @@ class Reduction(NamedTuple):
         return lax.with_sharding_constraint(x, get_spec(self.constraint))
 
 
-def hoist_reductions(equations: Sequence[Any], *, all_reduce: bool) -> list[Any]:
+def hoist_reductions(equations: Sequence[JaxprEqn], *, all_reduce: bool) -> list[JaxprEqn]:
     """The equations of a program, with each sum over workers inside the scan that computes its operand.
 
     Args:
@@ -108,13 +114,13 @@ def hoist_reductions(equations: Sequence[Any], *, all_reduce: bool) -> list[Any]
         reductions = _choose_reductions(equation, readers, all_reduce=all_reduce)
         if reductions:
             moved.update(id(x.equation) for x in reductions)
-            equation = _with_reductions(equation, reductions, all_reduce=all_reduce)
+            equation = _append_reductions(equation, reductions, all_reduce=all_reduce)
         result.append(equation)
     return result
 
 
 def _choose_reductions(
-    producer: Any, readers: dict[Any, list[Any]], *, all_reduce: bool
+    producer: JaxprEqn, readers: Readers, *, all_reduce: bool
 ) -> list[Reduction]:
     """The reductions that move into an equation."""
     if producer.primitive not in (primitives.scan_p, primitives.jit_p):
@@ -122,7 +128,7 @@ def _choose_reductions(
 
     chosen = []
     for index, variable in enumerate(producer.outvars):
-        uses = [Reduction(index, *path) for path in _follow(variable, readers, ())]
+        uses = [Reduction(index, *path) for path in _follow_readers(variable, readers, ())]
         movable = [x for x in uses if _can_move(producer, x)]
         is_sent = any(x.kind != "reduce_and" for x in movable)
         if all_reduce and is_sent and len(movable) == len(uses):
@@ -132,7 +138,7 @@ def _choose_reductions(
     return chosen
 
 
-def _add_constraint(reduction: Reduction, readers: dict[Any, list[Any]]) -> Reduction:
+def _add_constraint(reduction: Reduction, readers: Readers) -> Reduction:
     """Notes the constraint by which `layout.send_in_shares` gathers a sum, so that this overlaps too."""
     for reader in readers.get(reduction.equation.outvars[0], ()):
         if reader.primitive is lax.sharding_constraint_p and not _splits_stack(reader):
@@ -140,47 +146,47 @@ def _add_constraint(reduction: Reduction, readers: dict[Any, list[Any]]) -> Redu
     return reduction
 
 
-def _follow(
-    variable: Any, readers: dict[Any, list[Any]], steps: tuple[Any, ...]
-) -> Iterator[tuple[tuple[Any, ...], Any]]:
+def _follow_readers(
+    variable: Atom, readers: Readers, steps: tuple[JaxprEqn, ...]
+) -> Iterator[tuple[tuple[JaxprEqn, ...], JaxprEqn]]:
     """Yields each equation that reads a variable after any elementwise steps, behind those steps."""
     for reader in readers.get(variable, ()):
         if reader.primitive.name in ELEMENTWISE:
-            yield from _follow(reader.outvars[0], readers, (*steps, reader))
+            yield from _follow_readers(reader.outvars[0], readers, (*steps, reader))
         else:
             yield steps, reader
 
 
-def _unwrap(equation: Any) -> Any:
+def _unwrap(equation: JaxprEqn) -> JaxprEqn:
     """The only equation in a `shard_map` of `layout.shard_by_shard`; any other equation itself."""
     if equation.primitive.name != "shard_map" or len(equation.invars) != 1:
         return equation
-    options = equation.params
-    first, *others = [*walk_equations(options["jaxpr"], None)] or [equation]
+    params = equation.params
+    first, *others = list(walk_equations(params["jaxpr"], None)) or [equation]
     axes = first.params.get("axis_name", first.params.get("axes"))
     is_between_workers = axes == get_abstract_mesh().manual_axes
-    is_plain = not others and options["in_specs"] == options["out_specs"]
+    is_plain = not others and params["in_specs"] == params["out_specs"]
     return first if is_between_workers and is_plain else equation
 
 
-def _get_layout(equation: Any) -> tuple[Any, ...]:
+def _get_layout(equation: JaxprEqn) -> tuple[Any, ...]:
     """The mesh axes that an equation demands for the dimensions of its operand, if any."""
     if equation.primitive is lax.sharding_constraint_p:
         return (*equation.params["sharding"].spec,)
     return (*equation.params.get("in_specs", [()])[0],)
 
 
-def _splits_stack(equation: Any) -> bool:
+def _splits_stack(equation: JaxprEqn) -> bool:
     return any(_get_layout(equation)[:1])
 
 
-def _can_move(producer: Any, reduction: Reduction) -> bool:
+def _can_move(producer: JaxprEqn, reduction: Reduction) -> bool:
     """Whether an equation is a reduction that can move into a jitted call, or into a scan."""
     params = _unwrap(reduction.equation).params
     if reduction.kind == "psum":
         is_supported = all(isinstance(axis, str) for axis in params["axes"])
     elif reduction.kind == "reduce_and":
-        is_supported = reduction.equation.outvars[0].aval.ndim == 0
+        is_supported = get_array_type(reduction.equation.outvars[0]).ndim == 0
     else:
         is_supported = reduction.kind == "reduce_scatter"
     if not is_supported or producer.primitive is primitives.jit_p:
@@ -192,7 +198,9 @@ def _can_move(producer: Any, reduction: Reduction) -> bool:
     return reduction.result >= carried and not is_stack_split and not scatters_stack
 
 
-def _with_reductions(producer: Any, reductions: Sequence[Reduction], *, all_reduce: bool) -> Any:
+def _append_reductions(
+    producer: JaxprEqn, reductions: Sequence[Reduction], *, all_reduce: bool
+) -> JaxprEqn:
     """A scan or a jitted call that also returns the reductions of some of its results."""
     is_scan = producer.primitive is primitives.scan_p
 

@@ -4,14 +4,16 @@ JAX's attention asks for `F16_F16_F32` or `BF16_BF16_F32`. XLA rejects the forme
 latter on GPUs without bfloat16. The default algorithm computes such products in float32 there.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
+import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist.jaxprs import Primitive, primitives
+from jaxdist.execution.rewrites.rewriter import Replacement, Rule
+from jaxdist.jaxprs import JaxprEqn, Primitive, get_array_type, primitives
 from jaxdist.utils import result_warnings
 from jaxdist.utils.gpu_generations import lacks_bfloat16
 
@@ -21,34 +23,40 @@ NO_BFLOAT16 = (
 )
 
 
-def rules(device: Any) -> dict[Primitive, Callable[..., Any]]:
+def choose_rules(device: object) -> dict[Primitive, Rule]:
     """The rules of `xla_rewrites` for an accelerator."""
     if getattr(device, "platform", "") == "tpu":
         return {primitives.dot_general_p: replace_float16}
     if lacks_bfloat16(device):
-        return {primitives.dot_general_p: partial(_replace, lax.DotAlgorithmPreset.BF16_BF16_F32)}
+        return {
+            primitives.dot_general_p: partial(
+                _use_default_algorithm, lax.DotAlgorithmPreset.BF16_BF16_F32
+            )
+        }
     return {}
 
 
-def replace_float16(options: dict[str, Any], *_: Any) -> Any:
+def replace_float16(params: dict[str, Any], *_: jax.ShapeDtypeStruct) -> Replacement | None:
     """The rule for devices without `F16_F16_F32`."""
-    return _replace(lax.DotAlgorithmPreset.F16_F16_F32, options)
+    return _use_default_algorithm(lax.DotAlgorithmPreset.F16_F16_F32, params)
 
 
-def multiplies_bfloat16(equations: Iterable[Any]) -> bool:
+def multiplies_bfloat16(equations: Iterable[JaxprEqn]) -> bool:
     """Whether one of some equations is a matrix product in bfloat16."""
     products = (x for x in equations if x.primitive is primitives.dot_general_p)
-    return any(x.invars[0].aval.dtype == jnp.bfloat16 for x in products)
+    return any(get_array_type(x.invars[0]).dtype == jnp.bfloat16 for x in products)
 
 
-def warn_of_bfloat16(device: Any, equations: Sequence[Any]) -> list[Any]:
+def warn_of_bfloat16(device: Any, equations: Sequence[JaxprEqn]) -> list[JaxprEqn]:
     """A pass for a GPU without bfloat16, which changes nothing."""
     if multiplies_bfloat16(equations):
         result_warnings.warn(NO_BFLOAT16.format(device.device_kind))
     return list(equations)
 
 
-def _replace(algorithm: lax.DotAlgorithmPreset, options: dict[str, Any], *_: Any) -> Any:
-    if options["precision"] != algorithm:
+def _use_default_algorithm(
+    algorithm: lax.DotAlgorithmPreset, params: dict[str, Any], *_: jax.ShapeDtypeStruct
+) -> Replacement | None:
+    if params["precision"] != algorithm:
         return None
-    return partial(primitives.dot_general_p.bind, **{**options, "precision": None})
+    return partial(primitives.dot_general_p.bind, **{**params, "precision": None})

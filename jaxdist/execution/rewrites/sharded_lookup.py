@@ -8,84 +8,129 @@ This rewrite moves a table whose rows are split into a layout by columns, in eve
 avoid that memory and traffic with `decoder.embedded`, which also works while the rewrites are switched off.
 """
 
-from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 from jax import lax
 from jax.sharding import PartitionSpec
 
+from jaxdist.execution.rewrites.rewriter import Replacement
 from jaxdist.worker import accumulation_dtype, devices, layout
 from jaxdist.worker.scope import Layouts
 
-_FLAGS = "indices_are_sorted", "unique_indices", "mode"
+_FLAGS = ("indices_are_sorted", "unique_indices", "mode")
 
 
-Specs = tuple[PartitionSpec, PartitionSpec, PartitionSpec]
+class _Lookup(NamedTuple):
+    """What a gather has in common with the scatter that is its gradient.
+
+    Attributes:
+      indexed: the dimensions of the table that the indices choose from.
+      window: the dimensions of the rows that are slices of the table.
+      width: the length of the last of these slices.
+      batch: maps each batch dimension of the indices to that of the table.
+    """
+
+    indexed: tuple[int, ...]
+    window: tuple[int, ...]
+    width: int
+    batch: dict[int, int]
+
+
+class _Specs(NamedTuple):
+    """The layouts in which each device does its part of a lookup."""
+
+    table: PartitionSpec
+    indices: PartitionSpec
+    rows: PartitionSpec
 
 
 def gather(
-    layouts: Layouts, options: dict[str, Any], table: Any, _: Any
-) -> Callable[..., Any] | None:
+    layouts: Layouts, params: dict[str, Any], table: jax.ShapeDtypeStruct, _: jax.ShapeDtypeStruct
+) -> Replacement | None:
     """The rewrite of a gather of rows of a split parameter, or of labels from logits; None for any other."""
-    numbers, sizes = options["dimension_numbers"], options["slice_sizes"]
-    indexed, window = numbers.start_index_map, numbers.offset_dims
-    batch = dict(
-        zip(numbers.start_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+    numbers = params["dimension_numbers"]
+    sizes = params["slice_sizes"]
+    lookup = _Lookup(
+        indexed=tuple(numbers.start_index_map),
+        window=numbers.offset_dims,
+        width=sizes[-1] if sizes else 0,
+        batch=dict(
+            zip(numbers.start_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+        ),
     )
-    specs = _specs(layouts, table, indexed, window, sizes[-1] if sizes else 0, batch)
-    flags = {name: options[name] for name in (*_FLAGS, "fill_value")}
+    specs = _choose_specs(layouts, table, lookup)
+    if specs is None:
+        return None
+    flags = {name: params[name] for name in (*_FLAGS, "fill_value")}
 
-    def of_shard(shard: jax.Array, indices: jax.Array) -> jax.Array:
-        return lax.gather(shard, indices, numbers, tuple(map(min, sizes, shard.shape)), **flags)
+    def gather_from_shard(shard: jax.Array, indices: jax.Array) -> jax.Array:
+        shard_sizes = tuple(map(min, sizes, shard.shape))
+        return lax.gather(shard, indices, numbers, shard_sizes, **flags)
 
-    return layout.on_shards(of_shard, specs[:2], specs[2]) if specs else None
+    return layout.on_shards(gather_from_shard, (specs.table, specs.indices), specs.rows)
 
 
 def scatter_add(
-    layouts: Layouts, options: dict[str, Any], table: Any, _: Any, rows: Any
-) -> Callable[..., Any] | None:
+    layouts: Layouts,
+    params: dict[str, Any],
+    table: jax.ShapeDtypeStruct,
+    _: jax.ShapeDtypeStruct,
+    rows: jax.ShapeDtypeStruct,
+) -> Replacement | None:
     """The same for the gradient of such a gather, which is summed in at least float32."""
-    numbers, wide = options["dimension_numbers"], accumulation_dtype(table.dtype)
-    indexed, window = numbers.scatter_dims_to_operand_dims, numbers.update_window_dims
-    batch = dict(
-        zip(numbers.scatter_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+    numbers = params["dimension_numbers"]
+    window = numbers.update_window_dims
+    lookup = _Lookup(
+        indexed=tuple(numbers.scatter_dims_to_operand_dims),
+        window=window,
+        width=rows.shape[window[-1]] if window else 0,
+        batch=dict(
+            zip(numbers.scatter_indices_batching_dims, numbers.operand_batching_dims, strict=True)
+        ),
     )
-    specs = _specs(layouts, table, indexed, window, rows.shape[window[-1]] if window else 0, batch)
-    flags = {name: options[name] for name in _FLAGS}
+    specs = _choose_specs(layouts, table, lookup)
+    if specs is None:
+        return None
+    flags = {name: params[name] for name in _FLAGS}
+    wide = accumulation_dtype(table.dtype)
 
-    def of_shard(shard: jax.Array, indices: jax.Array, rows: jax.Array) -> jax.Array:
+    def add_to_shard(shard: jax.Array, indices: jax.Array, rows: jax.Array) -> jax.Array:
         total = lax.scatter_add(shard.astype(wide), indices, rows.astype(wide), numbers, **flags)
         return total.astype(shard.dtype)
 
-    return layout.on_shards(of_shard, specs, specs[0]) if specs else None
+    return layout.on_shards(add_to_shard, tuple(specs), specs.table)
 
 
-def _specs(
-    layouts: Layouts,
-    table: Any,
-    indexed: tuple[int, ...],
-    window: tuple[int, ...],
-    width: int,
-    batch: dict[int, int],
-) -> Specs | None:
-    """The layouts of the table, the indices and the rows, if the operation has to be rewritten.
-
-    `batch` maps each batch dimension of the indices to that of the table.
-    """
-    axes, split = layout.axes(), {shape: spec for shape, spec in layouts if any(spec)}
+def _choose_specs(layouts: Layouts, table: jax.ShapeDtypeStruct, lookup: _Lookup) -> _Specs | None:
+    """The layouts of a lookup; None if it does not have to be rewritten."""
+    axes = layout.axes()
     if len(axes) < 2 or devices.size() == 1:
         return None
-    last, matrix = table.ndim - 1, table.shape[-2:]
-    if tuple(indexed) == (last,) and batch and batch == {d: d for d in range(last)} and not window:
-        if not any(table.shape[last] in shape for shape in split):
+    split_params = {shape: spec for shape, spec in layouts if any(spec)}
+    last = table.ndim - 1
+
+    # Labels are taken from logits with one index for each row.
+    has_index_per_row = bool(lookup.batch) and lookup.batch == {d: d for d in range(last)}
+    if lookup.indexed == (last,) and has_index_per_row and not lookup.window:
+        classes = table.shape[last]
+        if not any(classes in shape for shape in split_params):
             return None
-        by_examples = layout.example_axes(axes, table.shape[0])
-        spec = layout.complete_spec(table.shape[:last], [by_examples, *[()] * (last - 1)], axes)
-        return spec, spec, spec
-    if tuple(indexed) != (last - 1,) or matrix not in split or not 1 < width == matrix[-1]:
+        example_axes = layout.example_axes(axes, table.shape[0])
+        spec = layout.complete_spec(table.shape[:last], [example_axes, *[()] * (last - 1)], axes)
+        return _Specs(table=spec, indices=spec, rows=spec)
+
+    # An embedding takes whole rows of a parameter.
+    matrix_shape = table.shape[-2:]
+    if lookup.indexed != (last - 1,) or matrix_shape not in split_params:
         return None
-    held = tuple(a for a in layout.axes_by_dimension(split[matrix], 2)[-1] if a in axes)
-    columns = layout.complete_spec((width,), [held], axes)
-    of_table, of_rows = (PartitionSpec(*[None] * d, *columns) for d in (last, window[-1]))
-    return of_table, PartitionSpec(), of_rows
+    if lookup.width <= 1 or lookup.width != matrix_shape[-1]:
+        return None
+    column_axes = layout.axes_by_dimension(split_params[matrix_shape], 2)[-1]
+    column_axes = tuple(name for name in column_axes if name in axes)
+    columns = layout.complete_spec((lookup.width,), [column_axes], axes)
+    return _Specs(
+        table=PartitionSpec(*[None] * last, *columns),
+        indices=PartitionSpec(),
+        rows=PartitionSpec(*[None] * lookup.window[-1], *columns),
+    )

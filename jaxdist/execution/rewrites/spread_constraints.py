@@ -4,7 +4,6 @@
 of `spread_examples` would then gather their examples, and all compute the same.
 """
 
-from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
@@ -13,6 +12,7 @@ import numpy as np
 from jax import lax
 from jax.sharding import AbstractMesh, AxisType, PartitionSpec
 
+from jaxdist.execution.rewrites.rewriter import Replacement
 from jaxdist.jaxprs import Primitive
 from jaxdist.jaxprs.editing import trace_equation
 from jaxdist.utils.any_mesh import tracing_without_mesh
@@ -30,14 +30,16 @@ def find_primitive() -> Primitive:
         return trace_equation(constrain_array, np.zeros(1, np.float32)).primitive
 
 
-def constrain(layouts: Layouts, options: dict[str, Any], x: Any) -> Callable[..., Any] | None:
+def constrain(
+    layouts: Layouts, params: dict[str, Any], x: jax.ShapeDtypeStruct
+) -> Replacement | None:
     """The rewrite of a constraint that splits activations; None for any other."""
     if layout.EXAMPLES not in layout.axes() or _has_shape_of_parameter(x.shape, layouts):
         return None
 
-    spec = [*getattr(options["sharding"], "spec", ())]
+    spec = [*getattr(params["sharding"], "spec", ())]
     spec += [None] * (x.ndim - len(spec))
-    for dimension in options.get("unconstrained_dims", ()):  # JAX 0.12 has them in the spec.
+    for dimension in params.get("unconstrained_dims", ()):  # JAX 0.12 has them in the spec.
         spec[dimension] = PartitionSpec.UNCONSTRAINED
     names = {name for name in jax.tree.leaves(spec) if isinstance(name, str)}
     if not names or layout.EXAMPLES in names:

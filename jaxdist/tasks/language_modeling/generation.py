@@ -8,7 +8,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.execution.rewrites import bfloat16_slices, xla_rewrites
+from jaxdist.execution.rewrites import bfloat16_slices, rewriter, xla_rewrites
 from jaxdist.models import lora
 from jaxdist.models.gpt import GPT
 from jaxdist.models.llama import Llama
@@ -63,8 +63,12 @@ def generate(
 def _generate(model: Any, length: int, top: int | None, params: Any, *args: jax.Array) -> jax.Array:
     sample = partial(_sample, model, length, top)
     has_bfloat16 = any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(params))
-    if has_bfloat16 and jax.default_backend() == "cpu" and xla_rewrites.enabled(reproducible=False):
-        sample = xla_rewrites.rewritten(sample, bfloat16_slices.rules())
+    if (
+        has_bfloat16
+        and jax.default_backend() == "cpu"
+        and xla_rewrites.is_enabled(reproducible=False)
+    ):
+        sample = rewriter.apply_rewrites(sample, bfloat16_slices.choose_rules())
     return sample(params, *args)
 
 
