@@ -184,7 +184,7 @@ def _has_initial_weights(record: Mapping[str, Any], file: Path) -> bool:
         from safetensors import SafetensorError, safe_open
     except ImportError:  # The export itself says what to install.
         return False
-    from jaxdist.run.identity.fingerprint import project_arrays
+    from jaxdist.run.identity.fingerprinting import project_arrays
 
     try:
         with safe_open(file, "np") as weights:

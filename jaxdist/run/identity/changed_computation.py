@@ -3,6 +3,7 @@
 import dataclasses
 import math
 from collections.abc import Collection, Sequence
+from typing import cast
 
 from jaxdist.execution.detectors import Finding
 from jaxdist.execution.trainer import measure_split
@@ -12,7 +13,7 @@ from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.identity import fingerprint, sketches
+from jaxdist.run.identity import fingerprint, sketches, step_fingerprint
 from jaxdist.run.identity.changed_settings import Settings
 from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.fingerprint import (
@@ -102,19 +103,24 @@ def _classify_part(part: str, old: Fingerprint, new: Fingerprint, config: Config
 
 def is_resharded(old: Fingerprint, new: Fingerprint) -> bool:
     """Whether the initial parameters were traced for one fingerprint, and sampled for the other."""
-    return type(old.get("parameters")) is not type(new["parameters"])
+    return type(old.get("parameters")) is not type(new.get("parameters"))
 
 
 def is_upgraded(old: Fingerprint, new: Fingerprint) -> bool:
     """Whether two fingerprints were made with other versions or on other chips."""
-    return old.get("versions") != new["versions"] or old.get("chip", new["chip"]) != new["chip"]
+    return old.get("versions") != new.get("versions") or _has_other_chip(old, new)
 
 
 def has_other_arithmetic(old: Fingerprint, new: Fingerprint) -> bool:
     """Whether the libraries or the chips that compute data have changed."""
-    old_versions = old.get("versions", new["versions"])
-    has_other_versions = any(old_versions.get(x) != new["versions"].get(x) for x in ARITHMETIC)
-    return has_other_versions or old.get("chip", new["chip"]) != new["chip"]
+    new_versions = new.get("versions", {})
+    old_versions = old.get("versions", new_versions)
+    has_other_versions = any(old_versions.get(x) != new_versions.get(x) for x in ARITHMETIC)
+    return has_other_versions or _has_other_chip(old, new)
+
+
+def _has_other_chip(old: Fingerprint, new: Fingerprint) -> bool:
+    return "chip" in old and old["chip"] != new.get("chip")
 
 
 def weigh_evidence(
@@ -141,9 +147,9 @@ def weigh_evidence(
         return None
 
     # Two versions may trace to different equations, so the constants of a step are the better evidence.
-    if part.name == "step" and not is_same_code and old.get("constants") != new["constants"]:
+    if part.name == "step" and not is_same_code and old.get("constants") != new.get("constants"):
         old_numbers = set(old.get("numbers", ()))
-        new_numbers = set(new["numbers"])
+        new_numbers = set(new.get("numbers", ()))
         is_replaced = bool(old_numbers - new_numbers and new_numbers - old_numbers)
         return part._replace(is_certain=is_replaced)
 
@@ -154,7 +160,7 @@ def weigh_evidence(
         return of_machine if distance <= sketches.ROUNDING_OF_CHIPS else part
 
     old_jax = old.get("versions", {}).get("jax")
-    new_jax = new["versions"].get("jax")
+    new_jax = new.get("versions", {}).get("jax")
     if part.name == "step" and old_jax and old_jax != new_jax:
         description = f"the training step, as JAX {new_jax} traces it and JAX {old_jax} did"
         of_machine = of_machine._replace(description=description)
@@ -168,7 +174,7 @@ def weigh_evidence(
 
 
 def _collect_sizes(parts: Fingerprint) -> dict[str, set[int]]:
-    return {name: set(sizes) for name, sizes in parts["evaluation_sizes"].items()}
+    return {name: set(sizes) for name, sizes in parts.get("evaluation_sizes", {}).items()}
 
 
 def list_blind_spots(
@@ -195,15 +201,16 @@ def list_blind_spots(
 
 def read_fingerprint(stored: StoredRun, new: Fingerprint, config: Config) -> Fingerprint:
     """The fingerprint of a run. Release 0.4.0 has an injected learning rate only among its metrics."""
-    old = stored.fingerprint
-    rates = [path for path in new.get(HYPERPARAMETERS, ()) if path.endswith("/learning_rate")]
+    old = cast(Fingerprint, stored.fingerprint)
+    new_values = new.get(HYPERPARAMETERS, {})
+    rates = [path for path in new_values if path.endswith("/learning_rate")]
     is_scheduled = "learning_rate" in config.experiment.schedules
     if not old or HYPERPARAMETERS in old or len(rates) != 1 or is_scheduled:
         return old
     rate = next(iter(stream_metrics(stored.folder)), {}).get("learning_rate")
-    if rate is None or math.isclose(rate, new[HYPERPARAMETERS][rates[0]], rel_tol=1e-2):
+    if rate is None or math.isclose(rate, new_values[rates[0]], rel_tol=1e-2):
         return old
-    return {**old, HYPERPARAMETERS: new[HYPERPARAMETERS] | {rates[0]: rate}}
+    return {**old, HYPERPARAMETERS: new_values | {rates[0]: rate}}
 
 
 def trace_as_recorded(
@@ -224,7 +231,7 @@ def trace_as_recorded(
         execution = execution._replace(**old_values)
         experiment = dataclasses.replace(config.experiment, execution=execution)
         trainer = trainer_of(experiment, mesh=checked.trainer.mesh)
-        return fingerprint.trace_step(experiment, checked._replace(trainer=trainer))
+        return step_fingerprint.trace_step(experiment, checked._replace(trainer=trainer))
 
 
 def measure_accumulation(fields: Sequence[Difference], checked: Checked) -> Finding | None:

@@ -39,8 +39,9 @@ def judge_first_batch(
         return others
 
     stream = config.experiment.task.stream
-    old_size = old.get(BATCH_SIZE, new[BATCH_SIZE])
-    if old_size == new[BATCH_SIZE] and has_unseen_data(config.experiment) and _is_unseeded(stream):
+    new_size = new.get(BATCH_SIZE)
+    old_size = old.get(BATCH_SIZE, new_size)
+    if old_size == new_size and has_unseen_data(config.experiment) and _is_unseeded(stream):
         description = (
             "the stream has no seed, so its batches are fresh ones, and its data cannot be compared with "
             "those of the run; if you have changed them, train in another folder"
@@ -51,8 +52,8 @@ def judge_first_batch(
     if not settings.has_other_batch:
         return list(parts)
 
-    if old_size != new[BATCH_SIZE]:
-        reason = f"the batch size of a worker was {old_size} and is {new[BATCH_SIZE]}"
+    if old_size != new_size:
+        reason = f"the batch size of a worker was {old_size} and is {new_size}"
         return [Difference("batch", Kind.RESULT, f"the data differ: {reason}"), *others]
     if _may_be_rounding(parts, old, new):
         return [Difference("batch", Kind.RESULT, "the first batch", Origin.MACHINE, False), *others]

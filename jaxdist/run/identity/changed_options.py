@@ -21,7 +21,7 @@ from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import Flag, split_flags
 from jaxdist.run.experiment import trainer_of
-from jaxdist.run.identity import fingerprint
+from jaxdist.run.identity import fingerprint, fingerprinting
 from jaxdist.run.identity.changed_computation import compare_fingerprints, trace_as_recorded
 from jaxdist.run.identity.changed_settings import Settings
 from jaxdist.run.identity.difference import Difference, Kind, Origin
@@ -82,7 +82,7 @@ def read_variants(
         try:
             with ignore_warnings():
                 other = _read_again(config, stored.folder, options, old_words)
-                digests = _make_fingerprint(other, settings, names) if names else {}
+                digests: Fingerprint = _make_fingerprint(other, settings, names) if names else {}
         except Exception:  # The user has not asked for these options, so their errors do not count.
             continue
         variants[name] = Variant(describe_fields(other.experiment), digests)
@@ -132,7 +132,7 @@ def _make_fingerprint(config: Config, settings: Settings, parts: Sequence[str]) 
         )
     if not coordinator.is_first():
         return {}
-    digests = fingerprint.of(config, checked)
+    digests = fingerprinting.make_fingerprint(config, checked)
     return digests | trace_as_recorded(config, checked, settings.differences)
 
 

@@ -10,7 +10,13 @@ from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.evaluation.last_evaluation import lacks_last_evaluation
-from jaxdist.run.identity import changed_computation, changed_data, fingerprint, messages
+from jaxdist.run.identity import (
+    changed_computation,
+    changed_data,
+    fingerprint,
+    fingerprinting,
+    messages,
+)
 from jaxdist.run.identity.batch_digests import replay_batches
 from jaxdist.run.identity.changed_options import Causes, read_variants
 from jaxdist.run.identity.changed_settings import Settings, compare_settings
@@ -52,7 +58,7 @@ class Start(NamedTuple):
         recorded = self.stored.fingerprint
         if not (recorded and self.config.source and retries.is_restarted()) or any(self.settings):
             return False
-        files = fingerprint.identify_files(self.config.experiment.task.stream)
+        files = fingerprinting.identify_files(self.config.experiment.task.stream)
         return fingerprint.compare_files(recorded, files) == "same"
 
 
@@ -121,13 +127,13 @@ def compare_with_run(
     situation = start.situation
     with barriers.share_refusal("fingerprint"):
         if coordinator.is_first() and not start.is_unchanged_restart:
-            new = fingerprint.of(config, checked)
+            new = fingerprinting.make_fingerprint(config, checked)
         is_compared = bool(new) and _needs_comparison(start)
         if is_compared:
             old = changed_computation.read_fingerprint(start.stored, new, config)
             situation = _find_situation(start, is_finished())
 
-        as_recorded = dict(new)
+        as_recorded = new.copy()
         if old and old.get("step") != new.get("step"):
             as_recorded |= changed_computation.trace_as_recorded(
                 config, checked, settings.differences

@@ -23,7 +23,7 @@ from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
-from jaxdist.run.identity.fingerprint import list_examples
+from jaxdist.run.identity.fingerprinting import list_examples
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.late_evaluations import evaluate_best_step, record_late_evaluation
 from jaxdist.run.loop.prepared_run import PreparedRun

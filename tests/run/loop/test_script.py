@@ -20,7 +20,7 @@ from PIL import Image
 import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.config.config_file import read
-from jaxdist.run.identity import fingerprint
+from jaxdist.run.identity import step_fingerprint
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.storage import file_lock
 
@@ -275,7 +275,7 @@ def test_a_run_resumes_with_another_size_of_fsdp(made, tmp_path):
 @pytest.mark.medium
 def test_a_step_without_a_fingerprint_is_announced(made, tmp_path, monkeypatch):
     messages = []
-    monkeypatch.setattr(fingerprint, "_of_step", lambda *given, **options: 1 / 0)
+    monkeypatch.setattr(step_fingerprint, "_digest_step", lambda *given, **options: 1 / 0)
     with pytest.warns(jd.ResultWarning, match="cannot be detected"):
         assert jd.train(made(), tmp_path, say=messages.append).finished
     assert sum("cannot be detected" in x and "ZeroDivisionError" in x for x in messages) == 1

@@ -16,7 +16,7 @@ from jaxdist.jaxprs import digests
 from jaxdist.run import experiment
 from jaxdist.run.checks import task as task_checks
 from jaxdist.run.config import config_file
-from jaxdist.run.identity import fingerprint
+from jaxdist.run.identity import fingerprinting
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.record import run_folder
 from jaxdist.run.reports import seeds
@@ -171,7 +171,8 @@ def test_a_fingerprint_does_not_depend_on_the_devices(tmp_path):
     checked = task_checks.check_start(config.experiment.task, trainer, seed=0)
     trainer = experiment.trainer_of(config.experiment)
     on_all = task_checks.check_start(config.experiment.task, trainer, seed=0)
-    assert fingerprint.of(config, checked) == fingerprint.of(config, on_all)
+    alone = fingerprinting.make_fingerprint(config, checked)
+    assert fingerprinting.make_fingerprint(config, on_all) == alone
 
 
 def scripted(*, rate=0.1, steps=2, seed=0):
@@ -254,7 +255,7 @@ def test_the_first_of_several_processes_traces_the_same_step(monkeypatch):
     config = as_config(scripted())
     trainer = experiment.trainer_of(config.experiment)
     checked = task_checks.check_start(config.experiment.task, trainer, seed=0)
-    alone = fingerprint.of(config, checked)
+    alone = fingerprinting.make_fingerprint(config, checked)
     monkeypatch.setattr(jax, "process_count", lambda: 2)
-    assert fingerprint.of(config, checked) == alone
+    assert fingerprinting.make_fingerprint(config, checked) == alone
     assert "step" in alone
