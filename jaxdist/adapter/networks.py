@@ -361,6 +361,12 @@ def _from_keras(model: Any, inputs: Inputs) -> Network:
     }
     if not all(isinstance(x, jax.Array) for x in initial["params"]):
         raise Refused("the model of Keras has another backend: set KERAS_BACKEND=jax")
+    constrained = [x.path for x in model.trainable_variables if x.constraint is not None]
+    if constrained:
+        warn(
+            f"the constraint of {constrained[0]} is ignored, because only the optimizers of Keras apply it; "
+            "project the weight in your optimizer, as in docs/training/several_networks.md"
+        )
 
     def call(variables: Params, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
         output, state, losses = model.stateless_call(

@@ -4,7 +4,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+from jax import lax
 from jax.sharding import Mesh
 
 from jaxdist.algorithms.base import State
@@ -15,6 +17,8 @@ from jaxdist.execution.step import prepare_loss, step_key
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.sequential_vmap import isolate
+
+SMALL_WEIGHT = 0.1
 
 
 class Sample(NamedTuple):
@@ -35,6 +39,7 @@ def probe_workers(
 
     def test_worker(state: State, batch: PyTree) -> jax.Array:
         weights, inputs, key, _ = prepare_loss(spec, state, batch, step_key(spec, state))
+        weights = weights._replace(trained=jax.tree.map(_replace_zeros, weights.trained))
         return isolate(test)(*jax.tree.leaves((spec.loss.cast(weights, inputs), key)))
 
     @jax.jit
@@ -47,3 +52,14 @@ def probe_workers(
         return over_workers(test_worker, in_axes, 0)(state, batch).any(0)
 
     return jax.device_get(probe_loss(sample.state, sample.batch))
+
+
+def _replace_zeros(weight: jax.Array) -> jax.Array:
+    """Gives small, different values to an array of zeros, which would give all examples the same loss."""
+    if not jnp.issubdtype(weight.dtype, jnp.floating):
+        return weight
+    phase = jnp.ones(weight.shape, jnp.float32)
+    for axis in range(weight.ndim):
+        phase *= axis + 1.5 + lax.broadcasted_iota(jnp.float32, weight.shape, axis)
+    values = (SMALL_WEIGHT * jnp.sin(phase) ** 2).astype(weight.dtype)
+    return weight + values * (weight == 0).all().astype(weight.dtype)

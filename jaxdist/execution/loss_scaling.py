@@ -31,8 +31,8 @@ from jaxdist.type_aliases import PyTree
 
 # The scale doubles after so many steps without an overflow.
 GROWTH_STEPS = 2000
-# After so many steps in a row whose loss is not finite, further ones count as overflows.
-MOST_BAD_BATCHES = 15
+# After so many steps in a row whose loss is not finite, a further one is reported as a divergence.
+MOST_BAD_BATCHES = 30
 # The fixes for overflows that a smaller scale does not end.
 OVERFLOW_FIXES = (
     "float16 ends at 65,504, so standardize large inputs and targets, or keep them and the weights before a "
@@ -48,12 +48,14 @@ class Overflow(NamedTuple):
       is_in_loss: whether the loss itself is not finite, which the scale cannot have caused.
       is_shared: whether all workers decide together, because they share a model.
       scale: the factor of this step's loss.
+      is_divergence: whether too many bad batches came before this one, which is skipped all the same.
     """
 
     has_occurred: jax.Array
     is_in_loss: jax.Array
     is_shared: bool
     scale: jax.Array
+    is_divergence: jax.Array
 
 
 def add_scale(state: State, initial: float | None) -> State:
@@ -81,14 +83,15 @@ def detect_overflow(
     has_bad_gradient = ~jnp.isfinite(norm(grads))
     _, bad_batches = _read_counts(state)
     can_shrink = has_bad_gradient & (scale > 1)
-    can_wait = has_bad_gradient & (bad_batches < MOST_BAD_BATCHES)
-    flags = jnp.stack([can_shrink, can_wait, ~jnp.isfinite(loss)])
+    flags = jnp.stack([can_shrink, has_bad_gradient, ~jnp.isfinite(loss)])
     # The workers of a server have copies of their own, but no optimizer whose step they could skip.
     is_shared = shares_model(algorithm, state) or bool(skips.find_nodes(state, ServedShared))
     if is_shared:
         flags = worker.sum(flags.astype(jnp.int32)) > 0
-    can_shrink, can_wait, is_in_loss = flags
-    return Overflow(can_shrink | (can_wait & is_in_loss), is_in_loss, is_shared, scale)
+    can_shrink, has_bad_gradient, is_in_loss = flags
+    is_bad_batch = has_bad_gradient & is_in_loss
+    is_divergence = is_bad_batch & (bad_batches >= MOST_BAD_BATCHES)
+    return Overflow(can_shrink | is_bad_batch, is_in_loss, is_shared, scale, is_divergence)
 
 
 def _read_counts(state: State) -> tuple[jax.Array, jax.Array]:
@@ -134,8 +137,7 @@ def adjust_scale(state: State, overflow: Overflow, active: jax.Array | None) -> 
     finite_steps, bad_batches = _read_counts(state)
     takes_part = True if overflow.is_shared or active is None else active
     is_good = takes_part & ~overflow.is_in_loss
-    shrinks = overflow.has_occurred & (overflow.scale > 1)
-    shrinks &= is_good | (bad_batches >= MOST_BAD_BATCHES)
+    shrinks = is_good & overflow.has_occurred
 
     finite_steps = jnp.where(shrinks, 0, finite_steps + is_good.astype(jnp.int32))
     is_skipped = overflow.has_occurred.astype(jnp.int32)

@@ -134,7 +134,7 @@ def worker_step(
     optional_metrics = where_active(lambda x: x, optional_metrics, active=active, alone=False)
     finite = _flag_finite(spec, new_state, gradient, reduced, (weights, inputs, loss_key))
     if overflow is not None and not isinstance(finite, tuple):
-        finite |= overflow.has_occurred  # An overflow is no divergence.
+        finite |= overflow.has_occurred & ~overflow.is_divergence
     report = {} if algorithm.report is None else algorithm.report(new_state)
 
     # An entry of aux replaces an optional metric of the same name.

@@ -151,11 +151,14 @@ def test_the_scale_grows_up_to_its_limit(monkeypatch):
     assert np.log2(metrics["loss_scale"]).tolist() == [22, 22, 23, 23, 24, 24, 24]
 
 
-def test_a_nan_that_no_scale_removes_is_a_divergence():
-    trainer = make_trainer(DILOCO, dtype=jd.MixedPrecision(jnp.float16, loss_scale=4), finite=True)
+@pytest.mark.parametrize("algorithm", [jd.all_reduce(MOMENTUM), DILOCO], ids=["shared", "local"])
+def test_many_bad_batches_are_reported_as_a_divergence_and_harm_no_weight(algorithm):
+    trainer = make_trainer(algorithm, finite=True)
     waits = loss_scaling.MOST_BAD_BATCHES
-    _, metrics = train(trainer, np.full((waits + 3, 4), np.nan, np.float32))
-    assert metrics["finite"].all((1, 2)).tolist() == [True] * (waits + 2) + [False]
+    state, metrics = train(trainer, np.full((2 * waits, 4), np.nan, np.float32), start=0.5)
+    assert metrics["finite"].all((1, 2)).tolist() == [True] * waits + [False] * waits
+    assert (metrics["loss_scale"] == 2**15).all()
+    assert trainer.readout(state) == 0.5
 
 
 @pytest.mark.parametrize("algorithm", [jd.all_reduce(MOMENTUM), DILOCO], ids=["shared", "local"])

@@ -267,6 +267,24 @@ def test_microbatches_of_one_example_are_measured(measurements):
     assert "with accumulate=16 the batch has 16 parts" in message
 
 
+def test_a_layer_of_zeros_does_not_hide_an_interaction(measurements):
+    def weighted(w, batch):
+        losses = optax.softmax_cross_entropy_with_integer_labels(batch["x"] @ w, batch["tokens"])
+        weights = 1.0 + batch["tokens"]
+        return (weights * losses).sum() / weights.sum()
+
+    (message,) = take_step(weighted, params=0 * WEIGHTS, workers=2)
+    assert CHANGED in message
+    assert take_step(lambda w, batch: errors(w, batch).mean(), params=0 * WEIGHTS, workers=2) == []
+
+
+def test_microbatches_that_each_have_one_length_are_compared(measurements):
+    mask = np.ones_like(GLOBAL_BATCH["mask"])
+    mask[2 * N :, 1:] = 0
+    (message,) = take_step(masked, GLOBAL_BATCH | {"mask": mask}, accumulate=2)
+    assert CHANGED in message
+
+
 def test_an_odd_number_of_examples_is_measured(measurements):
     batch = jax.tree.map(lambda x: x[:, :5], BATCH)
     assert take_step(lambda w, batch: errors(w, batch).mean(), batch, workers=2) == []

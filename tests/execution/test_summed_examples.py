@@ -79,6 +79,52 @@ def test_a_mean_gets_no_warning(reduce_errors, accumulate):
     check(reduce_errors, accumulate=accumulate)
 
 
+@pytest.mark.parametrize("reduce_errors", SUMS.values(), ids=SUMS)
+def test_a_sum_is_found_in_microbatches_of_one_example(reduce_errors):
+    with pytest.warns(jd.ResultWarning, match="12 times smaller"):
+        check(
+            lambda x, mask: reduce_errors(jax.nn.logsumexp(x, 1, keepdims=True), mask), accumulate=6
+        )
+
+
+@pytest.mark.parametrize("reduce_errors", MEANS.values(), ids=MEANS)
+def test_a_mean_over_one_example_gets_no_warning(reduce_errors):
+    check(reduce_errors, accumulate=6)
+
+
+def check_penalty(add_penalty):
+    def loss_fn(weights, batch):
+        return add_penalty(((batch["x"] @ weights) ** 2).sum(1), (weights**2).sum())
+
+    trainer = jd.execute(ALL_REDUCE, loss_fn, workers=2, accumulate=2)
+    trainer.check(trainer.abstract_state(jnp.ones((4, 5))), BATCH)
+
+
+@pytest.mark.parametrize(
+    "add_penalty",
+    [
+        lambda errors, penalty: errors.mean() + penalty / len(errors),
+        lambda errors, penalty: errors.mean() + 0.01 / (2 * len(errors)) * penalty,
+        lambda errors, penalty: (errors.sum() + penalty) / len(errors),
+    ],
+)
+def test_a_penalty_that_is_divided_by_the_batch_size_gets_a_warning(add_penalty):
+    with pytest.warns(jd.ResultWarning, match="4 times stronger; divide by a constant"):
+        check_penalty(add_penalty)
+
+
+@pytest.mark.parametrize(
+    "add_penalty",
+    [
+        lambda errors, penalty: errors.mean() + penalty / 60000,
+        lambda errors, penalty: (errors.sum() + len(errors) * penalty) / len(errors),
+        lambda errors, penalty: (errors.sum() + 1e-8) / len(errors) + penalty,
+    ],
+)
+def test_a_penalty_of_a_fixed_strength_gets_no_warning(add_penalty):
+    check_penalty(add_penalty)
+
+
 def test_class_weights_in_the_batch_do_not_hide_a_sum():
     trainer = jd.execute(
         ALL_REDUCE, lambda w, batch: (batch["x"] @ w @ batch["weights"]).sum(), workers=2

@@ -141,9 +141,9 @@ def test_overflows_that_no_scale_ends_get_a_message_whose_fix_works(tmp_path, st
         train(5)
     with (
         warns_of_loss(),
-        pytest.raises(FloatingPointError, match="step 16: .*no loss scale has helped.*keep_batch"),
+        pytest.raises(FloatingPointError, match="step 31: .*no loss scale has helped.*keep_batch"),
     ):
-        train(20)
+        train(35)
     np.testing.assert_allclose(train(5, keep_batch="price").model, 1, rtol=1e-3)
 
 

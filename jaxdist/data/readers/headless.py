@@ -13,6 +13,8 @@ def is_row_of_data(rows: Sequence[Sequence[str]], number: int, wanted: Collectio
     >>> [is_row_of_data(rows, number, ["spam"]) for number in (0, 3)]
     [False, True]
     """
+    # A table with commas and spaces between its cells may have been split at the spaces.
+    rows = [[cell.rstrip(",;") for cell in row] for row in rows]
     row = rows[number]
     others = [other for other in rows if len(other) == len(row) and other != row]
     words = [(i, cell) for i, cell in enumerate(row) if cell and not is_number(cell)]
@@ -23,6 +25,9 @@ def is_row_of_data(rows: Sequence[Sequence[str]], number: int, wanted: Collectio
     if words and len(numbers) < 3:
         return True
     if any(len(other) == len(row) and _read_numbers(other) for other in rows[:number]):
+        return True
+    # A name that is also a value of its column is no header if other rows have such steps too.
+    if words and sum(_has_even_steps(_read_numbers(x)) for x in others) > len(others) / 10:
         return True
     without_label = _read_numbers([cell for cell in row if cell not in wanted])
     counts_columns = {*np.diff(sorted(numbers))} == {1}

@@ -70,13 +70,20 @@ def _find_sums(step: TracedStep, axes: LeafAxes, rows: int) -> Iterator[Finding]
     spec = step.spec
     name = step.trace.name
     places = list(_find_places(step, axes))
-    values = _name_results(step, follow_sums(step.trace, places, rows))
-    shapes = _name_results(step, step.trace.result)
-    is_suspect = any(values[x].is_sum or rows in jnp.shape(shapes[x]) for x in values)
-    if not (is_suspect or step.is_compared):
+    # In the trace for a single example, a sum over the examples looks like any other scalar.
+    times = 2 if rows == 1 else 1
+    rows *= times
+    batch = resize_shapes(step.inputs.batch, axes, times=times)
+    trace = step.trace if times == 1 else step.try_trace(spec, batch)
+    if trace is None:
         return
-    larger = step.try_trace(spec, resize_shapes(step.inputs.batch, axes, times=2))
-    if larger is None or jax.tree.structure(larger.result) != jax.tree.structure(step.trace.result):
+    values = _name_results(step, follow_sums(trace, places, rows))
+    shapes = _name_results(step, trace.result)
+    is_suspect = any(values[x].is_sum or rows in jnp.shape(shapes[x]) for x in values)
+    if not (is_suspect or values[LOSS].penalty > 0 or step.is_compared):
+        return
+    larger = step.try_trace(spec, resize_shapes(batch, axes, times=2))
+    if larger is None or jax.tree.structure(larger.result) != jax.tree.structure(trace.result):
         return  # A worker's batch is no slice of a larger one.
 
     doubled = _name_results(step, follow_sums(larger, places, 2 * rows))
@@ -88,13 +95,21 @@ def _find_sums(step: TracedStep, axes: LeafAxes, rows: int) -> Iterator[Finding]
 
     if LOSS in growing:
         yield Finding(microbatch_effect="the loss is a sum over the examples of each microbatch")
-    split = LOSS in sums and _describe_split(spec, step.shares_model())
+    penalty = values[LOSS].penalty
+    is_divided = 0 < penalty < math.inf and math.isclose(penalty, 2 * doubled[LOSS].penalty)
+    if is_divided:
+        yield Finding(microbatch_effect="a penalty is divided by the size of a microbatch")
+    split = (LOSS in sums or is_divided) and _describe_split(spec, step.shares_model())
     if split:
-        times = spec.execution.accumulate * (spec.workers if step.shares_model() else 1)
-        yield Finding(
-            f"{name} returns a sum over its examples as the loss, but {split}, whose mean is {times} times "
-            f"smaller than their sum; return a mean, or write {_suggest_whole_batch(step)}"
+        parts = spec.execution.accumulate * (spec.workers if step.shares_model() else 1)
+        problem = (
+            f"returns a sum over its examples as the loss, but {split}, whose mean is {parts} times smaller "
+            "than their sum; return a mean"
+            if LOSS in sums
+            else f"divides a penalty by the number of its examples, but {split}, which makes the penalty "
+            f"{parts} times stronger; divide by a constant"
         )
+        yield Finding(f"{name} {problem}, or write {_suggest_whole_batch(step)}")
     split = _describe_split(spec, _averages_metrics(spec))
     metrics = [x for x in sums if x != LOSS]
     if split and metrics:
@@ -197,7 +212,8 @@ def _suggest_whole_batch(step: TracedStep) -> str:
     options = []
     if spec.workers > 1 and step.shares_model():
         call = f"jd.execute without {name_workers(spec)}, on global batches"
-        options.append("workers=1, spread_examples=True" if spec.is_of_run else call)
+        of_run = f"workers=1, spread_examples=True and a batch {spec.workers} times as large"
+        options.append(of_run if spec.is_of_run else call)
     if spec.execution.accumulate > 1:
         options.append("accumulate=1")
     return ", and ".join(options)

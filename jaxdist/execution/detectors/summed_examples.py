@@ -26,6 +26,7 @@ class Value(NamedTuple):
     is_of_examples: bool = False
     factor: float = 1.0  # NaN if it is unknown.
     terms: int = 1
+    penalty: float = 0.0  # The factor of the scalars without examples that were added to it.
 
 
 def follow_sums(trace: LossTrace, batch_places: Sequence[int], rows: int) -> Any:
@@ -56,6 +57,9 @@ def _follow(equation: Any, operands: Sequence[Value], result: Any, rows: int) ->
     main = max(operands, key=lambda x: (x.is_sum, x.is_of_examples), default=Value())
     size = getattr(result, "size", 1)
 
+    if name in ("add", "sub") and size == 1 and not any(map(is_literal, equation.invars)):
+        penalties = [x.penalty if x.is_of_examples else x.factor for x in operands]
+        return main._replace(penalty=sum(penalties) if main.is_of_examples else 0.0)
     if name in ADDITIONS:
         return main
     if name == "reduce_sum":
@@ -68,14 +72,17 @@ def _follow(equation: Any, operands: Sequence[Value], result: Any, rows: int) ->
             and main.is_of_examples
             and any(x.factor % rows == 0 for x in operands if x is not main)
         )
+        first, second = operands
+        penalty = first.penalty * second.factor + second.penalty * first.factor
         return main._replace(
-            is_sum=main.is_sum or undoes_mean, factor=operands[0].factor * operands[1].factor
+            is_sum=main.is_sum or undoes_mean, factor=first.factor * second.factor, penalty=penalty
         )
     if name == "div":
         divisor = operands[1].factor
         makes_mean = divisor > 0 and divisor % rows == operands[0].terms % divisor == 0
         is_sum = operands[0].is_sum and is_literal(equation.invars[1]) and not makes_mean
-        return Value(is_sum, main.is_of_examples, np.divide(operands[0].factor, divisor))
+        factor, penalty = np.divide([operands[0].factor, operands[0].penalty], divisor)
+        return Value(is_sum, main.is_of_examples, factor, penalty=penalty)
 
     exponent = POWERS.get(name, equation.params.get("y"))
     if name == "pow" and is_literal(equation.invars[1]):

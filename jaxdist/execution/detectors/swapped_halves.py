@@ -1,6 +1,6 @@
 """Measures whether the examples of a batch interact in a loss, so that splitting the batch changes it.
 
-With A and B two halves of a microbatch, and one key for all four calls,
+With A and B each half as large as a microbatch, and one key for all four calls,
 
     f(A, A) + f(B, B) = f(A, B) + f(B, A)
 
@@ -57,7 +57,7 @@ def measure_interactions(
 
     def run_calls(*arguments: jax.Array) -> jax.Array:
         pairs = min(arguments[place].shape[axis] // (2 * half), MOST_PAIRS)
-        halves = {i: _stack_halves(arguments[i], axes[i], half, 2 * pairs) for i in axes}
+        halves = {i: _stack_halves(arguments[i], axes[i], half, pairs) for i in axes}
 
         def join(first: Any, second: Any) -> list[jax.Array]:
             joined = list(arguments)
@@ -92,8 +92,11 @@ def measure_interactions(
     return probe(run_calls)[[0, -1]]
 
 
-def _stack_halves(x: jax.Array, axis: int, half: int, count: int) -> jax.Array:
-    halves = [lax.slice_in_dim(x, i * half, (i + 1) * half, axis=axis) for i in range(count)]
+def _stack_halves(x: jax.Array, axis: int, half: int, pairs: int) -> jax.Array:
+    """Pairs the first halves with the last ones, because a batch may be sorted by length or by source."""
+    last = x.shape[axis] // half - 1
+    order = [i for k in range(pairs) for i in (k, last - k)]
+    halves = [lax.slice_in_dim(x, i * half, (i + 1) * half, axis=axis) for i in order]
     return split_examples(jnp.stack(halves), axis + 1)
 
 

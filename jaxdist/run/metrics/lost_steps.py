@@ -47,7 +47,8 @@ class LostSteps:
             self._warns_of_loss = False
             warn_in_first_process(
                 f"step {step} was skipped, because its loss is not finite, which no loss scale changes; "
-                f"check the data of this step; {OVERFLOW_FIXES}"
+                "check the data of this step, and the metric overflows, which counts all skipped steps; "
+                f"{OVERFLOW_FIXES}"
             )
 
         overflows = metrics.get("overflows", 0)

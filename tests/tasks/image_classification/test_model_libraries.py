@@ -117,7 +117,9 @@ def test_the_regularizers_of_keras_are_part_of_the_loss(standard_promotion):
 
     def compute_loss(regularizer):
         start = keras.initializers.Constant(2)
-        dense = keras.layers.Dense(2, kernel_initializer=start, kernel_regularizer=regularizer)
+        dense = keras.layers.Dense(
+            2, use_bias=False, kernel_initializer=start, kernel_regularizer=regularizer
+        )
         task = make_task(keras.Sequential([keras.layers.GlobalAveragePooling2D(), dense]))
         batch = jax.tree.map(lambda x: x[0], task.stream.batch(0))
         loss, aux = task.loss_fn(task.init(jax.random.key(0)), batch, jax.random.key(0))
@@ -127,6 +129,15 @@ def test_the_regularizers_of_keras_are_part_of_the_loss(standard_promotion):
     plain, _ = compute_loss(None)
     regularized, weights = compute_loss(keras.regularizers.L2(0.5))
     assert regularized - plain == pytest.approx(0.5 * 2**2 * weights)
+
+
+@pytest.mark.interop
+def test_a_constraint_of_keras_gets_a_warning(standard_promotion):
+    os.environ.setdefault("KERAS_BACKEND", "jax")
+    keras = pytest.importorskip("keras")
+    dense = keras.layers.Dense(2, use_bias=False, kernel_constraint=keras.constraints.NonNeg())
+    with pytest.warns(jd.ResultWarning, match="the constraint of .*kernel is ignored"):
+        make_task(keras.Sequential([keras.layers.GlobalAveragePooling2D(), dense]))
 
 
 @pytest.mark.parametrize("library", CASES)

@@ -441,3 +441,16 @@ def test_a_row_of_words_is_not_taken_for_the_header(tmp_path, label):
 
     (tmp_path / "cars.csv").write_text(f"price,size,{label}\n{rows}")
     assert jd.tasks.table(tmp_path / "cars.csv", label=label).read[0].startswith("80 rows")
+
+
+@pytest.mark.parametrize("separator", [",", ", "])
+def test_falling_measurements_and_their_class_are_no_header(tmp_path, separator):
+    rng = np.random.default_rng(0)
+    sizes = np.array([5.0, 3.5, 1.9, 0.3]) + rng.uniform(0, 0.3, (60, 4))
+    rows = [
+        [*(f"{x:.2f}" for x in row), ["small", "large"][i // 30]] for i, row in enumerate(sizes)
+    ]
+    file = tmp_path / "flowers.csv"
+    file.write_text("\n".join(map(separator.join, rows)))
+    with pytest.raises(jd.Refused, match="write a line with"):
+        jd.tasks.table(file, label="small")
