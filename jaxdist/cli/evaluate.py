@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 from jaxdist.cli import accelerators, predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.processes.lifecycle import watchdog
-from jaxdist.processes.lifecycle.stored_run import StoredRun
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import terminal
 
 

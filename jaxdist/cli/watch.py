@@ -9,9 +9,9 @@ from typing import Annotated
 
 from jaxdist.cli.types import FILE, FOLDERS_OR_URLS
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.processes.supervise import server
 from jaxdist.run.reports import progress, tail_metrics
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import terminal
 
 LEAST_SECONDS = 1.0  # The shortest time between two redraws.

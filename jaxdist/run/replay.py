@@ -14,7 +14,6 @@ from jaxdist.data.stream import Stream
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.execution.replay import Replay, check_worker, silence_loss, without_nan_checks
 from jaxdist.execution.trainer import Trainer
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
@@ -22,6 +21,7 @@ from jaxdist.run.record import provenance, run_folder
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import paths, run_files
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.tasks.stored_runs import restore_task
 from jaxdist.type_aliases import Log
 from jaxdist.utils.any_mesh import under_any_mesh

@@ -1,8 +1,20 @@
 """The names of the files of a run, and of the fields in them that say how far it has come."""
 
+import hashlib
+import os
+import tempfile
+from pathlib import Path
+
+from jaxdist.storage import home, paths
+
 RECORD = "experiment.json"
 CHECKPOINTS = "checkpoints"
 QUALITY = "quality"  # The folder with the task's report on the final model.
+
+# The files through which processes and their supervisor talk; see `processes/lifecycle/protocol.py`.
+STATUS = "status"
+SUPERVISOR_LOCK = "supervisor.lock"
+ERROR = "error.json"
 
 # The files that a site adds to its run folder.
 JOINT_RECORD = "joint.json"  # The record of the training.
@@ -32,3 +44,17 @@ END = "end"
 IS_LAST = "is_last"
 # Likewise: a stop has broken off the evaluation of its step, which the next start repeats.
 INTERRUPTED_EVALUATION = "interrupted_evaluation"
+
+
+def status_folder(folder: Path) -> Path:
+    """The local folder for the status files of a run; for a run in object storage, those of this host.
+
+    Example:
+      >>> status_folder(Path("runs/a"))
+      PosixPath('runs/a/status')
+    """
+    if not paths.is_remote(folder):
+        return folder / STATUS
+    state = home.state_folder() or Path(tempfile.gettempdir(), f"jaxdist-{os.getuid()}")
+    name = hashlib.sha256(str(folder).rstrip("/").encode()).hexdigest()[:16]
+    return state / STATUS / name

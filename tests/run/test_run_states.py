@@ -12,9 +12,9 @@ from support.second_runs import collect_warnings, killed_at_first_save, make_exp
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.loop.tracker import Tracker
 from jaxdist.storage import file_lock
+from jaxdist.storage.stored_run import StoredRun
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 

@@ -13,9 +13,8 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.run.record import provenance
-from jaxdist.storage import home, paths, scratch
+from jaxdist.storage import home, paths, run_files, scratch
 
 
 @pytest.fixture
@@ -68,7 +67,7 @@ def test_a_user_without_a_home_folder_is_informed_and_gets_none(homeless, tmp_pa
     assert home.state_folder() is None
     assert provenance.sign({"config": "a.py"}) == ""
     assert not provenance.is_signed_by_user({"signature": ""})
-    assert heartbeats.status_folder(paths.folder("memory://a/run")).is_absolute()
+    assert run_files.status_folder(paths.folder("memory://a/run")).is_absolute()
     assert os.listdir(tmp_path) == []
 
 

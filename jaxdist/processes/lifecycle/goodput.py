@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.processes.lifecycle import heartbeats, protocol
+from jaxdist.storage import json_fields, run_files
 
 LIVES_BYTES = 2**25  # This is enough for a hundred thousand lives.
 TRAINING = "training"
@@ -81,7 +82,7 @@ def is_startup_phase(phase: str) -> bool:
 
 def append_life(folder: Path) -> None:
     """Appends the last status of process 0 to the lives of a run, before that status is replaced."""
-    status_folder = heartbeats.status_folder(folder)
+    status_folder = run_files.status_folder(folder)
     life = _parse_life(
         heartbeats.read_text(status_folder / protocol.process_file_name(0), heartbeats.STATUS_BYTES)
     )
@@ -93,14 +94,14 @@ def append_life(folder: Path) -> None:
 def clear_statuses(folder: Path) -> None:
     """Removes the status files of an earlier attempt; a living process writes a new one at once."""
     append_life(folder)
-    for file in heartbeats.status_folder(folder).glob("*.json"):
+    for file in run_files.status_folder(folder).glob("*.json"):
         with contextlib.suppress(OSError):
             file.unlink()
 
 
 def read_goodput(folder: Path) -> Goodput | None:
     """The goodput of a run; None if nothing is known of its time."""
-    status_folder = heartbeats.status_folder(folder)
+    status_folder = run_files.status_folder(folder)
     lines = heartbeats.read_text(status_folder / protocol.LIVES, LIVES_BYTES).splitlines()
     lines.append(
         heartbeats.read_text(status_folder / protocol.process_file_name(0), heartbeats.STATUS_BYTES)
@@ -195,17 +196,17 @@ def format_duration(seconds: float) -> str:
 def _parse_life(line: str) -> Life | None:
     """Parses a life; None if its line is truncated, or is from a release that wrote fewer fields."""
     record = heartbeats.parse_record(line)
-    if not heartbeats.has_fields(record, {"time": float, "step": int, "phase": str}):
+    if not json_fields.has_fields(record, {"time": float, "step": int, "phase": str}):
         return None
     if not isinstance(record.get("seconds"), dict):
         return None
 
-    optional_fields = heartbeats.select_fields(record, {"first": int, "restarts": int})
+    optional_fields = json_fields.select_fields(record, {"first": int, "restarts": int})
     return Life(
         time=record["time"],
         step=record["step"],
         phase=record["phase"],
         first=optional_fields.get("first"),
         restarts=optional_fields.get("restarts", 0),
-        seconds=heartbeats.select_numbers(record["seconds"]),
+        seconds=json_fields.select_numbers(record["seconds"]),
     )

@@ -4,17 +4,14 @@ Each process writes `<process>.json` into `status_folder` twice a second (`lifec
 """
 
 import contextlib
-import hashlib
 import json
-import os
 import statistics
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from jaxdist.processes.lifecycle import protocol
-from jaxdist.storage import home, paths
+from jaxdist.storage.json_fields import has_fields, select_numbers
+from jaxdist.storage.run_files import status_folder
 
 # The content of a status file. It has at least the fields of `FIELDS`.
 ProcessStatus = dict[str, Any]
@@ -62,21 +59,6 @@ FIELDS = {
     "steps_per_second": float,
 }
 STATUS_BYTES = 2**16
-MAX_JSON_INTEGER = 2**53  # Every JSON reader represents integers up to this one exactly.
-
-
-def status_folder(folder: Path) -> Path:
-    """The local folder for the status files of a run; for a run in object storage, those of this host.
-
-    Example:
-      >>> status_folder(Path("runs/a"))
-      PosixPath('runs/a/status')
-    """
-    if not paths.is_remote(folder):
-        return folder / protocol.STATUS
-    state = home.state_folder() or Path(tempfile.gettempdir(), f"jaxdist-{os.getuid()}")
-    name = hashlib.sha256(str(folder).rstrip("/").encode()).hexdigest()[:16]
-    return state / protocol.STATUS / name
 
 
 def read_statuses(folder: Path) -> list[ProcessStatus]:
@@ -98,41 +80,6 @@ def read_text(file: Path, max_bytes: int) -> str:
         if file.is_file() and file.stat().st_size <= max_bytes:
             return file.read_text("utf-8")
     return ""
-
-
-def has_fields(value: Mapping[str, object], fields: Mapping[str, type]) -> bool:
-    """Whether a record has these fields with values of these types; an integer counts as a float.
-
-    >>> has_fields({"step": 7, "time": 9}, {"step": int, "time": float})
-    True
-    >>> has_fields({"step": "7"}, {"step": int})
-    False
-    """
-    return all(_is_valid(value.get(name), kind) for name, kind in fields.items())
-
-
-def select_fields(values: Mapping[str, object], fields: Mapping[str, type]) -> dict[str, Any]:
-    """Returns those of some optional fields that are present and have the right type."""
-    return {
-        name: values[name] for name, kind in fields.items() if _is_valid(values.get(name), kind)
-    }
-
-
-def select_numbers(values: object) -> dict[str, float]:
-    """Returns the valid numbers of a JSON object. Any other JSON value has none."""
-    if not isinstance(values, dict):
-        return {}
-    return {name: value for name, value in values.items() if _is_valid(value, float)}
-
-
-def _is_valid(value: object, kind: type) -> bool:
-    if kind is str:
-        return isinstance(value, str)
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        return False
-    if kind is int and not isinstance(value, int):
-        return False
-    return 0 <= value <= MAX_JSON_INTEGER
 
 
 def parse_record(text: str) -> dict[str, Any]:

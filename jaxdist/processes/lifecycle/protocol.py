@@ -13,7 +13,7 @@ This file only defines names. Each comment says who writes a value and who reads
 
 import signal
 
-from jaxdist.storage import retries
+from jaxdist.storage import retries, run_files
 from jaxdist.utils import linux
 
 # --- Environment variables: set by whoever starts a process, read by that process.
@@ -89,13 +89,13 @@ def signal_exit_code(number: int) -> int:
 
 
 # --- Files in the run folder. For a run in object storage, STATUS is on each host
-# (`heartbeats.status_folder`).
+# (`run_files.status_folder`).
 
 # status/<process>.json: the status of a process, written by its watchdog twice a second: phase, step, time,
 # pid, restarts ... (`watchdog.py` defines the fields, `heartbeats.py` the phases). Read by the supervisor,
 # which ends a job if one of these files no longer changes; by the other processes, to print which process
 # they wait for; and by `jaxdist status`.
-STATUS = "status"
+STATUS = run_files.STATUS
 # status/supervisor.jsonl: one line for each start, stop and end of an attempt, with its cause. Written by
 # `jaxdist launch`, read by `jaxdist status`.
 EVENTS = "supervisor.jsonl"
@@ -105,7 +105,7 @@ EVENTS = "supervisor.jsonl"
 LIVES = "lives.jsonl"
 # status/supervisor.lock: locked by `jaxdist launch`, so that a folder has only one supervisor. In an elastic
 # job, the launcher that holds it is the leader.
-SUPERVISOR_LOCK = "supervisor.lock"
+SUPERVISOR_LOCK = run_files.SUPERVISOR_LOCK
 # status/launchers/: the rendezvous folder of an elastic job. Each launcher writes `<token>.json`, with what
 # it offers and what its processes do. The leader writes `attempt.json`, with the processes that each launcher
 # runs, and makes the folders `errors.<attempt>`, which are ERRORS_FOLDER there.
@@ -123,7 +123,7 @@ SWEEP_LOCK = "sweep.lock"
 REFUSED_FILE = "refused."
 # error.json: the first error of the last attempt, for the user. Written by the process that failed; removed
 # when the next attempt begins.
-ERROR = "error.json"
+ERROR = run_files.ERROR
 
 # --- Files in ERRORS_FOLDER, which the supervisor reads when a process has ended.
 

@@ -24,7 +24,7 @@ from jaxdist import deprecated
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import exits, fault_injection, goodput, heartbeats, protocol, rates
 from jaxdist.processes.lifecycle.heartbeats import ProcessStatus
-from jaxdist.storage import atomic
+from jaxdist.storage import atomic, run_files
 from jaxdist.utils import terminal
 
 QUIET_SECONDS = 10.0  # The user sees a message at least this often.
@@ -189,7 +189,7 @@ class _Progress:
         if folder in self.folders:
             return
         with contextlib.suppress(OSError):
-            heartbeats.status_folder(folder).mkdir(parents=True, exist_ok=True)
+            run_files.status_folder(folder).mkdir(parents=True, exist_ok=True)
         self.folders.append(folder)
         if self.rank_and_size()[0] == 0:
             goodput.append_life(folder)
@@ -198,7 +198,7 @@ class _Progress:
     def write_status(self, status: ProcessStatus) -> None:
         """Writes the status to all run folders."""
         for folder in self.folders:
-            file = heartbeats.status_folder(folder) / protocol.process_file_name(status["process"])
+            file = run_files.status_folder(folder) / protocol.process_file_name(status["process"])
             # A status that cannot be written does not stop the run; a full disk fails the next checkpoint.
             try:
                 with atomic.replacing(file, durable=False) as handle:

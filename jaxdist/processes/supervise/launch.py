@@ -17,11 +17,11 @@ from pathlib import Path
 from types import FrameType
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle import goodput, heartbeats, protocol, stop_requests, watchdog
+from jaxdist.processes.lifecycle import goodput, protocol, stop_requests, watchdog
 from jaxdist.processes.supervise import children, diagnosis, gpus, hooks, liveness
 from jaxdist.processes.supervise.diagnosis import AttemptEnd
 from jaxdist.processes.supervise.failures import Failures, backoff_seconds
-from jaxdist.storage import file_lock, manifest, paths, scratch
+from jaxdist.storage import file_lock, manifest, paths, run_files, scratch
 from jaxdist.utils import terminal
 
 POLL_SECONDS = 0.05
@@ -255,7 +255,7 @@ def find_newest_checkpoint(folder: Path) -> int:
 @contextlib.contextmanager
 def _supervisor_lock(folder: Path) -> Iterator[Callable[..., None]]:
     """Locks the folder for this supervisor; yields a function that logs its events in the folder."""
-    status_folder = heartbeats.status_folder(folder)
+    status_folder = run_files.status_folder(folder)
     with file_lock.hold_lock(
         status_folder / protocol.SUPERVISOR_LOCK, folder=folder, activity="has a supervisor:"
     ):
@@ -268,7 +268,7 @@ def make_event_logger(folder: Path, **common_fields: object) -> Callable[..., No
 
     def log_event(name: str, **fields: object) -> None:
         record = {"time": time.time(), "event": name, "pid": os.getpid(), **common_fields, **fields}
-        file = heartbeats.status_folder(folder) / protocol.EVENTS
+        file = run_files.status_folder(folder) / protocol.EVENTS
         with contextlib.suppress(OSError), file.open("a") as events:
             events.write(json.dumps(record) + "\n")
         hooks.start_hook(folder, record)

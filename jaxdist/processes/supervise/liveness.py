@@ -8,7 +8,8 @@ from typing import NamedTuple
 import psutil
 
 from jaxdist import limits
-from jaxdist.processes.lifecycle import heartbeats, protocol, watchdog
+from jaxdist.processes.lifecycle import protocol, watchdog
+from jaxdist.storage import run_files
 
 # Extra time until the first status of a process: importing JAX is slow on a busy host.
 STARTUP_SECONDS = 60.0
@@ -75,7 +76,7 @@ class FreezeDetector:
 
     def _check_status(self, process: int, pid: int) -> Frozen | None:
         try:
-            file = heartbeats.status_folder(self._folder) / protocol.process_file_name(process)
+            file = run_files.status_folder(self._folder) / protocol.process_file_name(process)
             status = limits.parsed_json(file.read_bytes(), file)
             version = (status["time"], file.stat().st_mtime_ns)
         except (OSError, ValueError):

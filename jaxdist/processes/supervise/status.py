@@ -17,10 +17,18 @@ from typing import Any
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
 from jaxdist.processes.lifecycle.heartbeats import ProcessStatus
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.processes.supervise import launch, liveness
-from jaxdist.storage import file_lock, lease, manifest, metric_records, paths
+from jaxdist.storage import (
+    file_lock,
+    json_fields,
+    lease,
+    manifest,
+    metric_records,
+    paths,
+    run_files,
+)
 from jaxdist.storage.run_files import RECORD as RECORD
+from jaxdist.storage.stored_run import StoredRun
 
 # Processes of a run may be a few steps or calls apart, because calls are queued. A process that lags by this
 # many is behind.
@@ -89,14 +97,14 @@ def read_status(folder: Path, *, now: float) -> dict[str, Any]:
 def _find_max_processes(events: Sequence[Event]) -> int | None:
     """The most processes that an elastic job uses; None for other runs."""
     for event in reversed(events):
-        if heartbeats.has_fields(event, {"most": int}):
+        if json_fields.has_fields(event, {"most": int}):
             return event["most"]
     return None
 
 
 def _is_on_this_host(folder: Path) -> bool:
     """Whether `jaxdist launch` runs or ran the processes of a run in object storage on this host."""
-    lock = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
+    lock = run_files.status_folder(folder) / protocol.SUPERVISOR_LOCK
     return lock.exists() and (not file_lock.is_free(lock) or not lease.read_lease(folder))
 
 
@@ -163,7 +171,7 @@ def _seconds_since(timestamp: float, now: float) -> float:
 
 def _is_unlocked(folder: Path) -> bool:
     """Whether neither a process nor a supervisor holds its lock."""
-    supervisor_lock = heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
+    supervisor_lock = run_files.status_folder(folder) / protocol.SUPERVISOR_LOCK
     is_run_unlocked = paths.is_remote(folder) or file_lock.is_free(folder / RUN_LOCK)
     if not supervisor_lock.exists():
         return is_run_unlocked
@@ -202,7 +210,7 @@ def _read_remote_status(folder: Path, now: float) -> dict[str, object]:
     if not lock and not last_records and saved_step < 0:
         raise Refused(f"{folder} holds no status: expected the folder of a run; write s3://B/NAME")
 
-    holder = heartbeats.select_fields(lock, {"phase": str, "step": int, "time": float, "who": str})
+    holder = json_fields.select_fields(lock, {"phase": str, "step": int, "time": float, "who": str})
     writer = None
     if lock:
         writer = {"name": holder.get("who"), "seconds_ago": None}
@@ -275,18 +283,20 @@ def _measure_lag(status: ProcessStatus, other: ProcessStatus) -> int:
 
 
 def _get_steps_per_call(status: ProcessStatus) -> int:
-    return status["steps_per_call"] if heartbeats.has_fields(status, {"steps_per_call": int}) else 1
+    return (
+        status["steps_per_call"] if json_fields.has_fields(status, {"steps_per_call": int}) else 1
+    )
 
 
 def read_supervisor_events(folder: Path) -> list[Event]:
     """The events of the latest supervisor."""
-    file = heartbeats.status_folder(folder) / protocol.EVENTS
+    file = run_files.status_folder(folder) / protocol.EVENTS
     lines = heartbeats.read_text(file, manifest.JSON_BYTES).splitlines()
     fields = {"event": str, "pid": int}
     events = [
         event
         for event in map(heartbeats.parse_record, lines)
-        if heartbeats.has_fields(event, fields)
+        if json_fields.has_fields(event, fields)
     ]
 
     for event in events:

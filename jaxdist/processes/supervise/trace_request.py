@@ -14,7 +14,7 @@ from typing import NamedTuple
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.processes.supervise import status
-from jaxdist.storage import atomic
+from jaxdist.storage import atomic, json_fields, run_files
 from jaxdist.type_aliases import Log
 
 POLL_SECONDS = 0.1
@@ -36,7 +36,7 @@ class Traced(NamedTuple):
 
 
 def _locate_file(folder: Path, process: int, kind: str) -> Path:
-    return heartbeats.status_folder(folder) / f"trace-{process}.{kind}"
+    return run_files.status_folder(folder) / f"trace-{process}.{kind}"
 
 
 def take_request(folder: Path, process: int) -> int | None:
@@ -47,7 +47,7 @@ def take_request(folder: Path, process: int) -> int | None:
     request = heartbeats.parse_record(heartbeats.read_text(file, ANSWER_BYTES))
     with contextlib.suppress(OSError):
         file.unlink()
-    return request["steps"] if heartbeats.has_fields(request, {"steps": int}) else None
+    return request["steps"] if json_fields.has_fields(request, {"steps": int}) else None
 
 
 def write_answer(folder: Path, process: int, fields: Mapping[str, str | int]) -> None:
@@ -109,7 +109,7 @@ def _take_answer(answer_file: Path, process: int) -> Traced:
     if "folder" in fields:
         traces = Path(str(fields["folder"])).rglob("*.trace.json.gz")
         newest_trace = max(traces, key=lambda file: file.stat().st_mtime, default=None)
-    if newest_trace is None or not heartbeats.has_fields(fields, {"first": int}):
+    if newest_trace is None or not json_fields.has_fields(fields, {"first": int}):
         reason = fields.get("error", "its files are gone")
         raise Refused(f"process {process} wrote no trace: {reason}")
     return Traced(newest_trace, fields["first"])

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
+from jaxdist.storage.stored_run import RunState, StoredRun
 from jaxdist.utils.result_warnings import warn
 
 REASONS = {

@@ -9,12 +9,12 @@ import jax
 
 from jaxdist.data import Stream
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.stored_run import StoredRun, list_entries
 from jaxdist.run.batch_loading import is_streaming
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.handshake import fingerprint
 from jaxdist.storage.run_files import DOUBTS
+from jaxdist.storage.stored_run import StoredRun, list_entries
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.result_warnings import ignore_warnings
 

@@ -9,7 +9,6 @@ from jaxdist.execution.detectors import Finding
 from jaxdist.execution.trainer import measure_split
 from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import trainer_of
@@ -27,6 +26,7 @@ from jaxdist.run.identity.fingerprint import (
     Fingerprint,
 )
 from jaxdist.storage.metric_records import stream_metrics
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.policies import UNFINISHED, UPGRADED, allows, differences
 from jaxdist.utils.result_warnings import ignore_warnings
 

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.batch_loading import accepts_keyword
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import handshake, sketches
@@ -22,6 +21,7 @@ from jaxdist.run.identity.fingerprint import (
     compare_files,
 )
 from jaxdist.run.record import provenance
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.result_warnings import ignore_warnings
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from jaxdist.processes import coordinator
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.batch_loading import close_loaders
 from jaxdist.run.checks.task import check_start
 from jaxdist.run.config import config_file
@@ -27,6 +26,7 @@ from jaxdist.run.identity.changed_settings import Settings
 from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.field_classes import describe_fields
 from jaxdist.run.identity.fingerprint import Fingerprint
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.policies import LONGER, UNSEEDED, allows
 from jaxdist.utils.result_warnings import ignore_warnings
 

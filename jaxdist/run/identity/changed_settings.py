@@ -9,7 +9,6 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config import operational
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
@@ -20,6 +19,7 @@ from jaxdist.run.identity.options import upgrade_signature
 from jaxdist.run.record import config_dependencies, config_diff, provenance
 from jaxdist.run.record.as_json import as_json, with_defaults
 from jaxdist.storage import privacy_status
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import data_versions
 
 

@@ -4,11 +4,11 @@ from pathlib import Path
 from typing import Any, Literal
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.state.best_checkpoint import resolve_step
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.run_files import CHECKPOINTS
+from jaxdist.storage.stored_run import StoredRun
 
 SOURCE_CHECKPOINT = "init_from_checkpoint"  # The field of a record.
 

@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.processes import barriers, coordinator
-from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.evaluation.last_evaluation import lacks_last_evaluation
@@ -26,6 +25,7 @@ from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, Fingerprint
 from jaxdist.run.record import config_diff, provenance, run_folder
 from jaxdist.run.state.saved_state import CHECKPOINTS, MODEL
 from jaxdist.storage import paths, retries
+from jaxdist.storage.stored_run import RunState, StoredRun
 from jaxdist.type_aliases import Log
 from jaxdist.utils import package_versions
 from jaxdist.utils.arguments import log_nothing

@@ -4,11 +4,11 @@ import shlex
 from collections.abc import Iterable, Sequence
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity.decision import REJECT, Situation, decide
 from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.fingerprint import DATA_PARTS, HYPERPARAMETERS
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.policies import policy_of
 
 # After a change of one of these, the checkpoint is unlikely to have the arrays of the new state.

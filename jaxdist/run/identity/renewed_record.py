@@ -2,7 +2,6 @@
 
 from typing import Any
 
-from jaxdist.processes.lifecycle.stored_run import list_entries
 from jaxdist.run.config import config_file
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.identity import messages
@@ -13,6 +12,7 @@ from jaxdist.run.identity.field_classes import describe_fields
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
 from jaxdist.run.state.best_checkpoint import LATE_EVALUATION
 from jaxdist.storage import run_files
+from jaxdist.storage.stored_run import list_entries
 
 
 def renew_fields(

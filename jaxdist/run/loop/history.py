@@ -9,7 +9,6 @@ from typing import Any
 from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.retention import select_steps
 from jaxdist.processes import coordinator
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.early_stopping import get_settings
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.loop.counted_evaluations import EvaluationCounter
@@ -23,6 +22,7 @@ from jaxdist.run.state.best_checkpoint import (
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
+from jaxdist.storage.stored_run import StoredRun
 
 # Keys in the `extra` of a checkpoint: `Keep.every`, and the steps that other values of it have kept.
 KEEP_EVERY = "keep_every"

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.early_stopping import get_settings
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.state.best_checkpoint import read_best
 from jaxdist.storage.metric_records import format_metric, metric_names
+from jaxdist.storage.stored_run import StoredRun
 
 MOST_METRICS = 6
 

@@ -9,7 +9,6 @@ from jaxdist.algorithms.features.partition import get_frozen_arrays
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_evaluation
@@ -26,6 +25,7 @@ from jaxdist.run.state.best_checkpoint import (
     read_extras,
 )
 from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION
+from jaxdist.storage.stored_run import StoredRun
 
 
 def repeat_interrupted_evaluation(run: PreparedRun, context: RunContext) -> PreparedRun:

@@ -19,7 +19,6 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import on_host
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.export.exported_model import load_model, shape_of
@@ -35,6 +34,7 @@ from jaxdist.run.state.best_checkpoint import apply_late_evaluation, best_step, 
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.storage.run_files import QUALITY
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import ModelT
 from jaxdist.utils.result_warnings import warn
 from jaxdist.utils.terminal import printable

@@ -21,7 +21,6 @@ from jaxdist.execution.trainer import Trainer, warn_of_split
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.batch_loading import resumed_batch
 from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.loaded_overlap import LoadedOverlap
@@ -69,6 +68,7 @@ from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums, metric_names
 from jaxdist.storage.run_files import EXTENDED, IS_LAST
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import result_warnings

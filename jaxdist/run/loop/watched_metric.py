@@ -17,7 +17,6 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.plateau import Plateau
@@ -26,6 +25,7 @@ from jaxdist.run.state.best_checkpoint import (
     find_current_scores,
     read_extras,
 )
+from jaxdist.storage.stored_run import StoredRun
 
 PLATEAU = "plateau"  # The key in the `extra` of a checkpoint.
 LOWERED_AT = "lowered_at"  # Within it, the steps after which the rate was lowered.

@@ -13,9 +13,8 @@ import jax
 
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
-from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.processes.supervise import trace_request
-from jaxdist.storage import paths
+from jaxdist.storage import paths, run_files
 
 Steps = tuple[int, int]
 POLL_SECONDS = 0.5  # How often to check for a request.
@@ -105,6 +104,6 @@ def trace_folder(folder: Path) -> Path:
 
     For a run in object storage it is on this host, beside the status files.
     """
-    near = heartbeats.status_folder(folder) if paths.is_remote(folder) else folder
+    near = run_files.status_folder(folder) if paths.is_remote(folder) else folder
     name = () if jax.process_count() == 1 else (f"process_{coordinator.rank_and_size()[0]}",)
     return near.joinpath("profile", *name)

@@ -38,12 +38,12 @@ import jax
 from jaxdist.errors import NoRoom, NotFinite, Refused
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.lifecycle import exits, goodput, protocol, tracebacks
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.record import config_diff, provenance
 from jaxdist.storage import atomic, lease, manifest, paths, redact_paths
 from jaxdist.storage.run_files import CHANGES, DIVERGED, FAILED, FINGERPRINT, SITE_FILES
 from jaxdist.storage.run_files import CHECKPOINTS as CHECKPOINTS
 from jaxdist.storage.run_files import RECORD as RECORD
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.package_versions import environment_versions
 from jaxdist.utils.package_versions import versions as versions
 from jaxdist.worker.shapes import size_bytes

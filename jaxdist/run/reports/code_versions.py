@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from jaxdist.processes.lifecycle.stored_run import list_entries
 from jaxdist.run.record import provenance
 from jaxdist.run.record.run_folder import Record
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.storage.run_files import ADJUSTMENTS, CHANGES, EXTENDED, FINGERPRINT
+from jaxdist.storage.stored_run import list_entries
 
 
 def same_code(a: Record, b: Record) -> bool:

@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.processes.lifecycle.goodput import Goodput, read_goodput
-from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.run.state.best_checkpoint import Best, read_best
 from jaxdist.storage.metric_records import (
     add_worst_prefix,
@@ -18,6 +17,7 @@ from jaxdist.storage.metric_records import (
     metric_names,
 )
 from jaxdist.storage.run_files import DIVERGED
+from jaxdist.storage.stored_run import RunState, StoredRun
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 

@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import protocol
-from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.processes.supervise import status
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.storage import file_lock, paths
+from jaxdist.storage.stored_run import RunState, StoredRun
 
 LEAST_SECONDS = 1.0  # A shorter time gives no reliable speed.
 RATE_SECONDS = 10.0  # The speed is averaged over at least this time, if the run has lasted as long.

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.record.run_folder import RECORD
 from jaxdist.run.reports import network_time
 from jaxdist.run.reports.comparison import Run, is_reportable, make_run
@@ -15,6 +14,7 @@ from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.reports.tail_metrics import distinct
 from jaxdist.storage import paths
 from jaxdist.storage.metric_records import METRICS, Target
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import Log
 
 

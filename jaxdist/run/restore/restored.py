@@ -6,7 +6,6 @@ from typing import Any, NamedTuple
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run import experiment
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
@@ -14,6 +13,7 @@ from jaxdist.run.restore import role_migration
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import apply_late_evaluation
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import Log
 
 

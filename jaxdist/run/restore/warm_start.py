@@ -23,7 +23,6 @@ from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
 from jaxdist.run.export.exported_model import stored_model
@@ -35,6 +34,7 @@ from jaxdist.run.state.best_checkpoint import read_best, resolve_step
 from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 from jaxdist.run.state.saved_state import MODEL
 from jaxdist.storage import paths
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import Log
 from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import AXIS

@@ -21,7 +21,6 @@ from jaxdist.execution.resize import resize
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.batch_loading import STREAM
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.experiment import Experiment, trainer_of
@@ -40,6 +39,7 @@ from jaxdist.sites.settings import Joint
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.privacy_status import PRIVACY
+from jaxdist.storage.stored_run import StoredRun
 
 SENT = re.compile(r"local(\.algorithm)*\.sent\b")  # The leaves of `StreamingDilocoLocal.sent`.
 # Counts in a plain chain of optax. Those inside a wrapper such as `MultiSteps` may not count every step.

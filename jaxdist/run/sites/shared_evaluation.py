@@ -10,7 +10,6 @@ from jaxdist.algorithms.base import State
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
@@ -20,6 +19,7 @@ from jaxdist.sites.protocol.evaluation import drop_irregular
 from jaxdist.sites.protocol.records import EvaluationResult, Report
 from jaxdist.sites.settings import Joint
 from jaxdist.storage.metric_records import POOLED
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.tasks.base import Pooling
 from jaxdist.tasks.pooling import pooling_of
 

@@ -7,9 +7,9 @@ from typing import Any, Literal, NamedTuple
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, EVALUATION
 from jaxdist.storage import manifest
+from jaxdist.storage.stored_run import StoredRun
 
 # The field of a record with the evaluations that were made of checkpoints afterwards, by their steps. A
 # change of the evaluations empties it.

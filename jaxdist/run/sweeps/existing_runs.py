@@ -9,7 +9,6 @@ from typing import NamedTuple
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, folder_lock
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.lifecycle.stored_run import RunState, StoredRun
 from jaxdist.run.checks.task import check_next_step, check_start
 from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
@@ -28,6 +27,7 @@ from jaxdist.run.reports.code_versions import name_runs
 from jaxdist.run.reports.run_options import parse_folder_values
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
+from jaxdist.storage.stored_run import RunState, StoredRun
 from jaxdist.type_aliases import Log, SweepResume
 from jaxdist.utils.result_warnings import warn
 

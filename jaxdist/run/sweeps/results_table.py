@@ -6,7 +6,6 @@ from pathlib import Path
 
 import numpy as np
 
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.record.run_folder import UNUSED_STEPS
 from jaxdist.run.reports import code_versions, seeds
 from jaxdist.run.reports.comparison import (
@@ -26,6 +25,7 @@ from jaxdist.run.reports.ranking import cell
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.sweeps.sweep import Member
 from jaxdist.storage.metric_records import Target, metric_names
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.terminal import printable
 from jaxdist.utils.text_tables import aligned
 

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.processes.lifecycle import protocol
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
@@ -32,6 +31,7 @@ from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.run.sweeps.train_together import train_together
 from jaxdist.storage import file_lock, paths
 from jaxdist.storage.metric_records import Target
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import Log, SweepResume
 from jaxdist.utils.arguments import is_count
 

@@ -13,8 +13,8 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.run.loop.tracker import Tracker
+from jaxdist.storage.stored_run import StoredRun
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.processes.lifecycle import heartbeats, protocol
-from jaxdist.storage import atomic, file_lock, manifest
+from jaxdist.storage import atomic, file_lock, json_fields, manifest, run_files
 
 
 class Attempt(NamedTuple):
@@ -50,7 +50,7 @@ class Attempt(NamedTuple):
 
 def rendezvous_dir(folder: Path) -> Path:
     """The folder through which the launchers of a run find each other."""
-    return heartbeats.status_folder(folder) / protocol.LAUNCHERS
+    return run_files.status_folder(folder) / protocol.LAUNCHERS
 
 
 def publish(folder: Path, attempt: Attempt) -> Attempt:
@@ -70,7 +70,7 @@ def read(folder: Path) -> Attempt | None:
     text = heartbeats.read_text(rendezvous_dir(folder) / protocol.ATTEMPT, manifest.JSON_BYTES)
     record = heartbeats.parse_record(text)
     fields = {"job": str, "number": int, "address": str, "stop": str, "cause": str}
-    if not heartbeats.has_fields(record, fields):
+    if not json_fields.has_fields(record, fields):
         return None
 
     step = record.get("step")
@@ -82,7 +82,7 @@ def read(folder: Path) -> Attempt | None:
         return None
 
     ranks = {token: (first_rank, count) for token, (first_rank, count) in ranks.items()}
-    return Attempt(**heartbeats.select_fields(record, fields), ranks=ranks, step=step, code=code)
+    return Attempt(**json_fields.select_fields(record, fields), ranks=ranks, step=step, code=code)
 
 
 def _is_range(value: object) -> bool:

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle import exits, goodput, heartbeats, protocol
+from jaxdist.processes.lifecycle import exits, goodput, protocol
 from jaxdist.processes.supervise import children, launch
 from jaxdist.processes.supervise.elastic import attempts, identity, launchers, member
 from jaxdist.processes.supervise.elastic.attempts import Attempt
@@ -21,7 +21,7 @@ from jaxdist.processes.supervise.elastic.host_pool import HostPool
 from jaxdist.processes.supervise.elastic.leader import Leader
 from jaxdist.processes.supervise.elastic.world_sizes import SizeLimits
 from jaxdist.processes.supervise.failures import Failures
-from jaxdist.storage import file_lock
+from jaxdist.storage import file_lock, run_files
 
 POLL_SECONDS = 0.25
 LOCKED_MESSAGE = "has a supervisor:"
@@ -211,7 +211,7 @@ def _check_same_job(
 
 
 def _locate_leader_lock(folder: Path) -> Path:
-    return heartbeats.status_folder(folder) / protocol.SUPERVISOR_LOCK
+    return run_files.status_folder(folder) / protocol.SUPERVISOR_LOCK
 
 
 def _is_free(lock: Path) -> bool:

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
-from jaxdist.processes.lifecycle.stored_run import StoredRun
 from jaxdist.processes.supervise.elastic import world_sizes
 from jaxdist.processes.supervise.elastic.attempts import Attempt
 from jaxdist.processes.supervise.elastic.launchers import Launcher
-from jaxdist.storage import manifest
+from jaxdist.storage import json_fields, manifest, run_files
+from jaxdist.storage.stored_run import StoredRun
 
 # Processes that keep failing are tried again after this time, which doubles with each failure.
 RETRY_SECONDS = 600.0
@@ -88,7 +88,7 @@ class HostPool:
         records = [
             record
             for record in map(heartbeats.parse_record, lines)
-            if heartbeats.has_fields(record, PAUSE_FIELDS)
+            if json_fields.has_fields(record, PAUSE_FIELDS)
         ]
 
         for launcher, record in itertools.product(launchers, reversed(records)):
@@ -174,7 +174,7 @@ class HostPool:
 
 
 def _locate_bad_hosts(folder: Path) -> Path:
-    return heartbeats.status_folder(folder) / protocol.BAD_HOSTS
+    return run_files.status_folder(folder) / protocol.BAD_HOSTS
 
 
 def worth_restarting(folder: Path, attempt: Attempt, new_processes: int) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from jaxdist.processes.lifecycle import heartbeats
 from jaxdist.processes.supervise import liveness
 from jaxdist.processes.supervise.elastic import attempts
-from jaxdist.storage import atomic, paths
+from jaxdist.storage import atomic, json_fields, paths
 from jaxdist.utils import linux
 
 # After a failure, a launcher on another host counts as lost if it is silent for `ANSWER_SECONDS`; it may join
@@ -117,13 +117,13 @@ def read(folder: Path, token: str) -> Launcher | None:
     record = heartbeats.parse_record(
         heartbeats.read_text(_locate_record(folder, token), heartbeats.STATUS_BYTES)
     )
-    if not heartbeats.has_fields(record, SCALAR_FIELDS) or record["token"] != token:
+    if not json_fields.has_fields(record, SCALAR_FIELDS) or record["token"] != token:
         return None
     if not all(isinstance(record.get(name), list) for name in ("attempt", "codes", "frozen")):
         return None
 
     return Launcher(
-        **heartbeats.select_fields(record, SCALAR_FIELDS),
+        **json_fields.select_fields(record, SCALAR_FIELDS),
         leaving=bool(record.get("leaving")),
         attempt=tuple(record["attempt"]),
         codes=tuple(record["codes"]),

@@ -10,8 +10,8 @@ from typing import Any
 
 from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.processes.lifecycle import heartbeats, protocol
 from jaxdist.storage import file_lock, lease, manifest, paths, redact_paths, run_files
+from jaxdist.storage.json_fields import has_fields
 from jaxdist.storage.metric_records import parse_record, read_blocks
 from jaxdist.storage.run_files import CHECKPOINTS, RECORD
 
@@ -106,7 +106,7 @@ class StoredRun:
     def steps(self) -> int | None:
         """The length of the run. The first release recorded it only as an option named `steps`."""
         for values in (self.record, self.keywords):
-            if heartbeats.has_fields(values, {"steps": int}):
+            if has_fields(values, {"steps": int}):
                 return values["steps"]
         return None
 
@@ -131,14 +131,14 @@ class StoredRun:
     @cached_property
     def has_writer(self) -> bool:
         """Whether a process trains the run, or a launcher is going to restart it."""
-        if file_lock.is_held(heartbeats.status_folder(self.folder) / protocol.SUPERVISOR_LOCK):
+        if file_lock.is_held(run_files.status_folder(self.folder) / run_files.SUPERVISOR_LOCK):
             return True
         if not paths.is_remote(self.folder):
             return file_lock.is_held(self.folder / lease.LOCK)
 
         # A killed process leaves its lock, and the clock of its host may differ.
         lock = lease.read_lease(self.folder)
-        if not heartbeats.has_fields(lock, {"time": float}):
+        if not has_fields(lock, {"time": float}):
             return False
         return time() - lock["time"] < 4 * lease.STALE_SECONDS
 
@@ -176,7 +176,7 @@ class StoredRun:
             is_early = self.steps is not None and step < self.steps
             return RunState.STOPPED_EARLY if is_early else RunState.FINISHED
         # Only the first process writes the record. Any other one leaves its error in a file.
-        if paths.exists(self.folder / protocol.ERROR):
+        if paths.exists(self.folder / run_files.ERROR):
             return RunState.FAILED
         return RunState.INTERRUPTED
 
