@@ -30,7 +30,7 @@ SELF_CONTAINED = (
 BY_REQUEST = (
     *("compiled", "processes", "frameworks", "language_model", "lora", "gpu"),
     *("language_model_ddp", "plain_gpt", "activation_memory", "gpt_profile"),
-    *("less_communication", "site_tuning", "four_sites", "lora_sites"),
+    *("less_communication", "site_tuning", "four_sites", "recipe_trials", "lora_sites"),
     *("sites", "site_fine_tuning", "second_compression", "simulated_sites"),
     *("private_sites", "private_step", "torch_loader", "busy_devices", "input_pipeline"),
 )

@@ -6,6 +6,7 @@ Four workers train the smallest Llama of configs/language_model.py on the source
 library. Finished runs are kept in `runs/four_sites`, so a stopped command continues where it was.
 """
 
+import dataclasses
 import itertools
 import json
 import math
@@ -74,33 +75,46 @@ def corpus() -> dict[str, tuple[str, ...]]:
 def train(
     *, held_out: str, workers: int = SITES, gradients: str = "none", **options: Any
 ) -> dict[str, Any]:
-    """Trains the config in one launch, and returns its held-out losses and the number of its parameters.
+    """Trains the config on the corpus, and returns the result of `train_experiment`.
 
     Args:
       held_out: the part of the corpus to evaluate on.
-      workers: four, or one, which has only the files of the first site.
+      workers: their number; a single one has only the files of the first site.
       gradients: the compressor of data parallelism.
       **options: of the config. Without `evaluate_every`, only the last step is evaluated.
     """
-    files, config = corpus(), config_module.load(CONFIG)
-    # Sites read each other's messages, and do not compress the mean again.
-    gathered = {"unbiased_int4": jd.compress.int4()._replace(route="gather")}
-    with mock.patch.dict(COMPRESSORS, gathered):
-        made = config.experiment(
-            file=files["train"][:: SITES // workers],
-            held_out=files[held_out],
-            workers=workers,
-            **options,
-        )
-    task, algorithm, evaluation = made.task, made.algorithm, made.task.evaluations["test"]
+    files = corpus()
+    train_files = files["train"][::SITES] if workers == 1 else files["train"]
+    experiment = make_experiment(
+        file=train_files, held_out=files[held_out], workers=workers, **options
+    )
     if compressor := COMPRESSORS[gradients]:
-        algorithm = jd.all_reduce(algorithm.inner, compressor=compressor)
-    trainer = jd.execute(algorithm, task.loss_fn, workers=workers, seed=made.seed)
+        algorithm = jd.all_reduce(experiment.algorithm.inner, compressor=compressor)
+        experiment = dataclasses.replace(experiment, algorithm=algorithm)
+    return train_experiment(experiment, options.get("evaluate_every", experiment.steps))
+
+
+def make_experiment(**options: Any) -> jd.Experiment:
+    """The experiment of the config, in which the workers compute what sites would."""
+    # Sites read each other's messages, and do not compress the mean again.
+    gathered = {
+        "unbiased_int4": jd.compress.int4()._replace(route="gather"),
+        "sign": jd.compress.error_feedback(jd.compress.sign()._replace(route="gather")),
+    }
+    with mock.patch.dict(COMPRESSORS, gathered):
+        return config_module.load(CONFIG).experiment(**options)
+
+
+def train_experiment(made: jd.Experiment, evaluate_every: int) -> dict[str, Any]:
+    """Trains in one launch, and returns the held-out losses and the number of parameters."""
+    task = made.task
+    evaluation = task.evaluations["test"]
+    trainer = jd.execute(made.algorithm, task.loss_fn, workers=made.workers, seed=made.seed)
     params = jax.jit(task.init)(jax.random.key(made.seed))
     state, evaluate, losses = trainer.init(params), jax.jit(evaluation.measure), []
     for step in range(made.steps):
         state, _ = trainer.step(state, task.stream.batch(step))
-        if (step + 1) % options.get("evaluate_every", made.steps) == 0:
+        if (step + 1) % evaluate_every == 0:
             model = trainer.readout(state)
             parts = jax.device_get([evaluate(model, x, None) for x in evaluation.batches()])
             sums = jax.tree.map(lambda *numbers: sum(numbers), *parts)

@@ -4,6 +4,7 @@ from unittest import mock
 
 import jax
 import numpy as np
+import optax
 import pytest
 from stand_ins.small_llama import MODEL, chat, random_params, tokenizer, write_chats
 from support.source_tree import ROOT
@@ -58,6 +59,11 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, opti
         ({"recipe": "fine_tuning"}, "needs --model"),
         ({"recipe": "pre_training", "model": "any"}, "add --from-scratch"),
         ({"recipe": "pre_training", "layers": 12, "fragments": 12}, "write --fragments 10"),
+        ({"recipe": "one_bit", "model": "any"}, "--recipe one_bit is for a new model"),
+        ({"inner": "adamw", "embedding_rate": 2.0}, "are for Muon"),
+        ({"recipe": "one_bit", "inner": "adamw", "embedding_rate": 3.0}, "are for Muon"),
+        ({"embedding_rate": -1.0}, "--embedding-rate -1.0: expected a factor"),
+        ({"embedding_momentum": 1.0}, "--embedding-momentum 1.0: expected at least 0"),
         ({"epochs": 0.0}, "expected a positive"),
         ({"chat_template": "plain"}, "only for chats"),
         ({"lora_tokens": ("a",)}, "is for LoRA"),
@@ -187,3 +193,41 @@ def test_the_rate_of_the_recipe_for_lora_is_not_used_for_all_weights(files):
     experiment = CONFIG.experiment(**files, recipe="fine_tuning", lora=0, warmup=0.0)
     assert experiment.schedules["learning_rate"](0) == pytest.approx(5e-5)
     assert experiment.task.read[0] == "fine_tuning: diloco, period 30, adamw, learning rate 5e-05"
+
+
+def test_a_linear_decay_follows_the_warm_up():
+    schedule = jd.options.Schedule(warmup=0.2, decay_to=0.2)
+    rates = CONFIG.make_linear_schedule(schedule, 1.0, 10)(np.arange(11, dtype=np.float32))
+    np.testing.assert_allclose(rates, [0, 0.5, *np.linspace(1, 0.2, 9)], rtol=1e-6)
+
+
+@pytest.mark.medium
+def test_the_options_of_the_embeddings_change_only_what_adam_trains(standard_promotion):
+    first = {"blocks": {"up": {"kernel": np.eye(2)[None]}}, "embedding": np.ones((3, 2))}
+    second = jax.tree.map(np.negative, first)
+
+    def take_two_steps(*options):
+        optimizer = CONFIG.make_optimizer("muon", lambda step: 0.5, 0.9, *options)
+        _, state = optimizer.update(first, optimizer.init(first), first)
+        updates, _ = optimizer.update(second, state, first)
+        return updates["blocks"]["up"]["kernel"], updates["embedding"]
+
+    kernel, embedding = take_two_steps()
+    faster_kernel, faster_embedding = take_two_steps(3.0)
+    np.testing.assert_array_equal(faster_kernel, kernel)
+    np.testing.assert_allclose(faster_embedding, 3 * embedding, rtol=1e-6)
+    # Without momentum, Adam's update of a gradient of constant size is the learning rate.
+    same_kernel, plain_embedding = take_two_steps(1.0, 0.0)
+    np.testing.assert_array_equal(same_kernel, kernel)
+    np.testing.assert_allclose(plain_embedding, 0.5, rtol=1e-5)
+
+
+@pytest.mark.medium
+def test_plain_signs_are_averaged_without_a_vote_or_a_residual():
+    options = jd.options.DiLoCo(period=1, compress="plain_sign", outer_rate=1.0, outer_momentum=0.0)
+    algorithm = options.make_diloco(optax.sgd(1.0))
+    trainer = jd.execute(algorithm, lambda w, gradient: (w * gradient).sum(1).mean(), workers=3)
+    gradients = np.random.default_rng(0).normal(size=(2, 3, 1, 8)).astype(np.float32)
+    state, _ = trainer.steps(trainer.init(np.zeros((1, 8), np.float32)), gradients)
+    messages = np.sign(gradients) * np.abs(gradients).mean(-1, keepdims=True, dtype=np.float64)
+    np.testing.assert_allclose(trainer.readout(state), -messages.mean(1).sum(0), atol=1e-6)
