@@ -17,7 +17,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
-from jaxdist.run.record import provenance, run_folder
+from jaxdist.run.record import run_folder, signatures
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import paths, run_files
@@ -184,7 +184,7 @@ def _read_experiment(
 
 def _read_config(folder: Path, record: dict[str, Any], config: str | None, log: Log) -> Experiment:
     # The user's own config may have changed, because adding a print to it is what a replay is for.
-    if config is None and provenance.is_signed_by_user(record) and Path(record["config"]).exists():
+    if config is None and signatures.is_signed_by_user(record) and Path(record["config"]).exists():
         config = record["config"]
     try:
         return config_file.read_recorded(folder, config=config, log=log).experiment

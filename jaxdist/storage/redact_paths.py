@@ -71,7 +71,7 @@ def unredact(record: Mapping[str, Any], *, near: object) -> dict[str, Any]:
 
 
 def _list_user_folders(configs: list[str]) -> Iterator[str]:
-    """The home and the current folder, also in the relative form of `config_dependencies.checksums`."""
+    """The home and the current folder, also in the relative form of `config_dependencies.py`."""
     yield from (os.path.expanduser("~"), os.getcwd())
     for config in configs:
         relative_path = os.path.relpath(".", Path(config).resolve().parent)

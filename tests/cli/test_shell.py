@@ -306,10 +306,10 @@ def test_an_existing_checkpoint_needs_no_more_disk_space(tmp_path, monkeypatch, 
 
 def test_leftovers_of_a_kill_do_not_block_a_run(tmp_path):
     (tmp_path / "experiment.json.tmp").write_text("{")
-    run_folder.existing_record(tmp_path)
+    run_folder.read_existing_record(tmp_path)
     (tmp_path / "mine.tmp").write_text("")
     with pytest.raises(ValueError, match=r"has mine\.tmp"):
-        run_folder.existing_record(tmp_path)
+        run_folder.read_existing_record(tmp_path)
 
 
 def test_a_folder_that_is_in_use_names_its_user(tmp_path, shell):

@@ -254,7 +254,7 @@ def test_filling_the_cache_does_not_change_the_files_that_a_config_depends_on(wi
         with config_dependencies.recording_opened_files() as opened:
             settings.read_text()
             load_numbers(None)
-        assert list(config_dependencies.checksums(opened, tmp_path / "config.py")) == [
+        assert list(config_dependencies.compute_checksums(opened, tmp_path / "config.py")) == [
             "./settings.json"
         ]
 

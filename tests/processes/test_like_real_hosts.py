@@ -93,7 +93,7 @@ def test_all_processes_use_the_compiled_programs_or_none(tmp_path, monkeypatch, 
     before = jax.config.jax_compilation_cache_dir
     jax.config.update("jax_compilation_cache_dir", None)  # the tests have a cache of their own
     try:
-        with compiled_programs.cached_in(tmp_path):
+        with compiled_programs.caching_programs(tmp_path):
             kept = os.listdir(jax.config.jax_compilation_cache_dir)
     finally:
         jax.config.update("jax_compilation_cache_dir", before)

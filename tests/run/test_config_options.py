@@ -123,8 +123,8 @@ def test_a_config_may_be_saved_in_any_encoding_that_python_reads(tmp_path, encod
 
 
 def test_a_record_with_a_byte_order_mark_is_of_the_same_program():
-    assert config_diff.same_source("\ufeffx = 1", "x = 1  # one")
-    assert not config_diff.same_source("\ufeffx = 1", "x = 2")
+    assert config_diff.is_same_source("\ufeffx = 1", "x = 1  # one")
+    assert not config_diff.is_same_source("\ufeffx = 1", "x = 2")
 
 
 @pytest.mark.slow

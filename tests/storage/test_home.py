@@ -13,7 +13,7 @@ import runs
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.record import provenance
+from jaxdist.run.record import signatures
 from jaxdist.storage import home, paths, run_files, scratch
 
 
@@ -65,8 +65,8 @@ def test_a_user_without_a_home_folder_is_informed_and_gets_none(homeless, tmp_pa
     ):
         paths.folder("~/runs")
     assert home.state_folder() is None
-    assert provenance.sign({"config": "a.py"}) == ""
-    assert not provenance.is_signed_by_user({"signature": ""})
+    assert signatures.sign({"config": "a.py"}) == ""
+    assert not signatures.is_signed_by_user({"signature": ""})
     assert run_files.status_folder(paths.folder("memory://a/run")).is_absolute()
     assert os.listdir(tmp_path) == []
 

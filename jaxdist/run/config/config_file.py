@@ -18,8 +18,10 @@ from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
     config_dependencies,
     config_diff,
+    config_modules,
     provenance,
     run_folder,
+    signatures,
     unsigned_records,
 )
 from jaxdist.run.record.as_json import as_json
@@ -42,7 +44,7 @@ class Config(NamedTuple):
         options that were given, as JSON.
       source: the text of the file; empty if there is no file, see `jaxdist/run/identity/options.py`.
       path: the path of the file.
-      modules: checksums of imported modules (`provenance.modules`) and of the files that the config reads.
+      modules: checksums of imported modules (`config_modules.py`) and of the files that the config reads.
       arguments: the command line of the options, from which they can be parsed again with their types. The
         flags of a file stand in place of `--options`.
       function: the function of the file, whose parameters are the flags; None if there is no file.
@@ -170,7 +172,10 @@ def read(
         keywords=as_json(called),
         source=source_of(file),
         path=file,
-        modules={**provenance.modules(file), **config_dependencies.checksums(opened, file)},
+        modules={
+            **config_modules.compute_checksums(file),
+            **config_dependencies.compute_checksums(opened, file),
+        },
         arguments=tuple(arguments),
         function=build,
         stop=share.stop,
@@ -220,7 +225,7 @@ def read_recorded(
 ) -> Config:
     """Reads the config of an existing run, and calls it with the run's keywords.
 
-    No file in the run's folder is ever executed; `jaxdist/run/record/provenance.py` explains the rules.
+    No file in the run's folder is ever executed; `jaxdist/run/record/signatures.py` explains the rules.
 
     Args:
       folder: the run's folder.
@@ -257,7 +262,7 @@ def read_recorded(
         "modules": made.modules,
         "versions": package_versions.environment_versions(),
     }
-    if lines := provenance.changed(record, now):
+    if lines := provenance.list_changes(record, now):
         if keywords and made.source != record["source"]:
             lines = [
                 *lines,
@@ -289,8 +294,8 @@ def get_arguments(record: Mapping[str, Any]) -> list[str]:
 
 def _check_signed_by_user(folder: Path, record: dict[str, Any]) -> None:
     path = record["config"]
-    unsigned = "signature" not in record and unsigned_records.written_here(folder)
-    if not (unsigned or provenance.is_signed_by_user(record)):
+    unsigned = "signature" not in record and unsigned_records.was_written_here(folder)
+    if not (unsigned or signatures.is_signed_by_user(record)):
         name = Path(path).name
         raise Refused(
             f"{folder} was not created by you on this machine, so its config is not executed: write "
@@ -301,8 +306,9 @@ def _check_signed_by_user(folder: Path, record: dict[str, Any]) -> None:
         text = source_of(Path(path))
     except (OSError, ValueError, SyntaxError):
         raise Refused(f"the config of {folder}, {path}, is missing: write --config FILE") from None
-    if not config_diff.same_source(record["source"], text):
+    if not config_diff.is_same_source(record["source"], text):
         raise Refused(
             f"{path} has changed since {folder} was created "
-            f"({config_diff.difference(record['source'], text)}); write --config {path} to run it as it is"
+            f"({config_diff.describe_difference(record['source'], text)}); write --config {path} to run it "
+            "as it is"
         )

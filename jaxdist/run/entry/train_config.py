@@ -98,7 +98,7 @@ def train_config(
             hooks.insert(0, site)
 
         stop_requested = stack.enter_context(signals.stop_requested(log))
-        store_programs = stack.enter_context(compiled_programs.cached_in(folder))
+        store_programs = stack.enter_context(compiled_programs.caching_programs(folder))
 
         run = prepare(
             config,

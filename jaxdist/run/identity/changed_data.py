@@ -111,7 +111,7 @@ def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) ->
         differences.append(Difference("file_versions", Kind.RESULT, description, is_certain=False))
 
     files = {name: x for name, x in config.modules.items() if name.startswith("./")}
-    edits = provenance.edits(stored.record, {"source": stored.source, "modules": files})
+    edits = provenance.list_edits(stored.record, {"source": stored.source, "modules": files})
     if edits and stored.fingerprint and "examples" not in new and "data" not in new:
         description = f"{edits[0]}; the run is kept, but its later batches cannot be compared"
         differences.append(Difference("files", Kind.RESULT, description, is_certain=False))

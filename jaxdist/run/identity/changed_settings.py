@@ -17,7 +17,7 @@ from jaxdist.run.identity.difference import Difference, Kind, Origin
 from jaxdist.run.identity.field_classes import classify_field, describe_fields
 from jaxdist.run.identity.options import upgrade_signature
 from jaxdist.run.record import config_dependencies, config_diff, provenance
-from jaxdist.run.record.as_json import as_json, with_defaults
+from jaxdist.run.record.as_json import add_defaults, as_json
 from jaxdist.storage import privacy_status
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import data_versions
@@ -42,7 +42,9 @@ class Settings(NamedTuple):
 
 def compare_settings(config: Config, stored: StoredRun) -> Settings:
     """Compares the fields, the options and the text of a config with those of a run."""
-    edits = provenance.edits(stored.record, {"source": config.source, "modules": config.modules})
+    edits = provenance.list_edits(
+        stored.record, {"source": config.source, "modules": config.modules}
+    )
     if bool(stored.source) != bool(config.source):
         owner = stored.record["config"] or "jd.train"
         other_owner = Difference("source", Kind.RESULT, f"it holds a run of {owner}")
@@ -59,7 +61,7 @@ def compare_settings(config: Config, stored: StoredRun) -> Settings:
     has_other_batch = not config.source and any(option.name == "data" for option in options)
     if has_other_batch:
         options = [option for option in options if option.name != "data"]
-    if not config_diff.same_source(stored.source, config.source):
+    if not config_diff.is_same_source(stored.source, config.source):
         description = f"{edits[0]}; the run is too old to show whether that matters"
         options.append(Difference("source", Kind.RESULT, description))
     return Settings([*options, *fields], [], edits, has_other_batch)
@@ -79,7 +81,7 @@ def _compare_fields(
         if old != new and isinstance(old, dict) and name != "execution.model_axes":
             value = attrgetter(name)(config.experiment)
             if not isinstance(value, Mapping):  # Its class may have got more fields since.
-                old = with_defaults(old, value, new)
+                old = add_defaults(old, value, new)
         if old != new:
             kind = _classify_change(name, old, new, config, stored)
             description = _describe_values(name, old, new)
@@ -131,7 +133,7 @@ def _compare_options(config: Config, stored: StoredRun) -> list[Difference]:
     old = stored.keywords
     if not config.source:
         old = upgrade_signature(old, config)
-    old = with_defaults(old, config.experiment, new)
+    old = add_defaults(old, config.experiment, new)
     if not config.source:
         old = _flatten_signature(old)
         # A field that was set and no longer exists is a change.

@@ -89,7 +89,7 @@ def read_start(
     with barriers.share_refusal("check"):
         if not coordinator.is_first():  # It could see files that the first has written since.
             return fresh_start
-        record = run_folder.existing_record(folder, near=[config.path, config.keywords])
+        record = run_folder.read_existing_record(folder, near=[config.path, config.keywords])
         stored = StoredRun(folder, record)
         if stored.ending is RunState.NEW:
             return fresh_start
@@ -201,7 +201,7 @@ def _needs_comparison(start: Start) -> bool:
     """A run without a checkpoint begins again, so only another config or option could cost its metrics."""
     if not start.stored.record:
         return False
-    is_same_text = config_diff.same_source(start.stored.source, start.config.source)
+    is_same_text = config_diff.is_same_source(start.stored.source, start.config.source)
     settings = start.settings
     has_other_options = bool(settings.open_options) or settings.has_other_batch
     return start.has_begun or has_other_options or not is_same_text
@@ -269,8 +269,8 @@ def _log_other_environment(start: Start, log: Log) -> None:
         "processes": coordinator.rank_and_size()[1],
     }
     # An edited config is compared by its fingerprint instead.
-    if config_diff.same_source(stored.source, config.source):
+    if config_diff.is_same_source(stored.source, config.source):
         now["source"] = config.source
-    lines = provenance.changed(stored.record, now)
+    lines = provenance.list_changes(stored.record, now)
     if lines:
         log(f"changed since {stored.folder} was created: {'; '.join(lines)}")

@@ -88,7 +88,7 @@ def is_interrupted(folder: Path) -> bool:
 def remove_run(context: RunContext) -> None:
     """Removes the run in a locked folder, if there is one. Only the first process calls this."""
     folder = context.folder
-    record = run_folder.existing_record(folder)
+    record = run_folder.read_existing_record(folder)
     if not record:
         return
 

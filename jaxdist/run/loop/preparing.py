@@ -61,7 +61,7 @@ from jaxdist.run.loop.unused_steps import renew_unused_steps
 from jaxdist.run.loop.watched_metric import check_plateau, find_rates, get_plateau_scale
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
-from jaxdist.run.record import run_folder
+from jaxdist.run.record import disk_space, run_folder
 from jaxdist.run.restore import warm_start
 from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.run.state import saved_state
@@ -295,7 +295,8 @@ def _read_start(config: Config, context: RunContext, resume: Resume) -> tuple[St
     if resume == "overwrite":
         with barriers.share_refusal("check"):
             if coordinator.is_first():
-                run_folder.existing_record(context.folder)  # This rejects a folder of other files.
+                # This rejects a folder of other files.
+                run_folder.read_existing_record(context.folder)
         return Start(config, StoredRun(context.folder, {})), resume
 
     situation = Situation.FORCED if resume == "force" else Situation.UNFINISHED
@@ -403,7 +404,7 @@ def _assemble_run(
         call_cadence = choose_cadence(experiment, trainer, checked.params, checked.batch)
 
     to_save = () if is_complete else with_frozen(state, {})
-    run_folder.check_disk_space(context.folder, to_save, kept=experiment.keep.newest)
+    disk_space.check_disk_space(context.folder, to_save, kept=experiment.keep.newest)
     sent = sent_bytes(trainer, checked.params, is_site=experiment.joint is not None)
     return PreparedRun(
         config=config,

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 
-def as_json(value: Any) -> Any:
+def as_json(value: object) -> Any:
     """Converts a value to JSON; equal values give equal JSON in every process.
 
     Functions are represented by their name, and objects without a stable text by the name of their type.
@@ -34,20 +34,24 @@ def as_json(value: Any) -> Any:
         return os.fsdecode(value)
     if isinstance(value, np.dtype):
         return value.name
-    if names := _field_names(value):
+
+    names = _list_fields(value)
+    if names:
         value = {name: getattr(value, name) for name in names}
     if isinstance(value, Mapping):
-        return {str(as_json(name)): as_json(held) for name, held in value.items()}
+        return {str(as_json(name)): as_json(item) for name, item in value.items()}
     if isinstance(value, Set):
         return sorted(map(as_json, value), key=repr)
     if isinstance(value, tuple | list):
-        return [as_json(held) for held in value]
+        return [as_json(item) for item in value]
+
     if not callable(value) and type(value).__module__ in sys.stdlib_module_names:
-        return repr(value) if type(value).__repr__ is not object.__repr__ else type(value).__name__
+        has_own_repr = type(value).__repr__ is not object.__repr__
+        return repr(value) if has_own_repr else type(value).__name__
     return getattr(value, "__name__", type(value).__name__)
 
 
-def with_defaults(recorded: Any, value: Any, now: Any) -> Any:
+def add_defaults(recorded: Any, value: Any, now: Any) -> Any:
     """Adds the fields that did not exist yet to the JSON that an earlier release recorded.
 
     A missing field gets its default. If it has no default, it cannot be compared, and gets the present value.
@@ -62,32 +66,32 @@ def with_defaults(recorded: Any, value: Any, now: Any) -> Any:
     >>> class Options(NamedTuple):
     ...     size: int
     ...     new: int | None = None
-    >>> with_defaults({"size": 3, "old": None}, Options(4, 5), {"size": 4, "new": 5})
+    >>> add_defaults({"size": 3, "old": None}, Options(4, 5), {"size": 4, "new": 5})
     {'size': 3, 'new': None}
     """
     if not isinstance(recorded, dict) or not isinstance(now, dict):
         return recorded
-    known = {
-        name: with_defaults(held, getattr(value, name, None), now.get(name))
-        for name, held in recorded.items()
-        if name in now or held
+
+    fields = {
+        name: add_defaults(item, getattr(value, name, None), now.get(name))
+        for name, item in recorded.items()
+        if name in now or item
     }
-    defaults = _defaults(value)
-    return known | {
-        name: as_json(defaults[name]) if name in defaults else now[name]
-        for name in now
-        if name not in recorded
-    }
+    defaults = _collect_defaults(value)
+    for name in now:
+        if name not in recorded:
+            fields[name] = as_json(defaults[name]) if name in defaults else now[name]
+    return fields
 
 
-def _field_names(value: Any) -> tuple[str, ...]:
+def _list_fields(value: object) -> tuple[str, ...]:
     """The fields of a NamedTuple or a dataclass; empty for other values."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return tuple(field.name for field in dataclasses.fields(value))
     return getattr(value, "_fields", ())
 
 
-def _defaults(value: Any) -> dict[str, Any]:
+def _collect_defaults(value: Any) -> dict[str, Any]:
     """The defaults of the fields of a NamedTuple or a dataclass."""
     if not dataclasses.is_dataclass(value):
         return getattr(value, "_field_defaults", {})

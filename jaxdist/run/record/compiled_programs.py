@@ -30,12 +30,13 @@ import jax
 from jax.experimental.compilation_cache import compilation_cache
 
 from jaxdist.processes import coordinator
-from jaxdist.run.record import provenance
+from jaxdist.run.record import signatures
 from jaxdist.storage import atomic, home, paths, scratch
 from jaxdist.utils import compat, patches
 
 FOLDER = "compiled"
-CACHE, ENABLED = "jax_compilation_cache_dir", "jax_enable_compilation_cache"
+CACHE = "jax_compilation_cache_dir"
+ENABLED = "jax_enable_compilation_cache"
 # JAX writes its files in place, so a younger file may be unfinished.
 COMPLETE_SECONDS = 0.2
 MAC_BYTES = 32
@@ -61,16 +62,16 @@ def sharing_programs() -> Iterator[None]:
         return
     with scratch.create_folder() as cache:
         token = _SHARED_CACHE.set(cache)
-        _switch({**OPTIONS, CACHE: str(cache)})
+        _set_options({**OPTIONS, CACHE: str(cache)})
         try:
             yield
         finally:
-            _switch(options)
+            _set_options(options)
             _SHARED_CACHE.reset(token)
 
 
 @contextlib.contextmanager
-def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
+def caching_programs(folder: Path) -> Iterator[Callable[[], None]]:
     """In this context, compiled programs are loaded from the run's folder where possible.
 
     Does nothing for a user without a key, if JAX has a compilation cache already
@@ -83,42 +84,48 @@ def cached_in(folder: Path) -> Iterator[Callable[[], None]]:
       `keep()`, which copies new programs into `compiled/` in the run's folder, or into the host's cache.
     """
     options = {name: getattr(jax.config, name) for name in (CACHE, *OPTIONS)}
-    several = jax.process_count() > 1 and jax.default_backend() == "cpu"
-    if several and jax.__version_info__ >= (0, 11) and getattr(jax.config, ENABLED):
-        _switch({ENABLED: False})  # This also switches off a cache that the user has set.
+    is_enabled = getattr(jax.config, ENABLED)
+    has_cpu_processes = jax.process_count() > 1 and jax.default_backend() == "cpu"
+    if is_enabled and has_cpu_processes and jax.__version_info__ >= (0, 11):
+        _set_options({ENABLED: False})  # This also switches off a cache that the user has set.
         try:
             yield lambda: None
         finally:
-            _switch({ENABLED: True})
+            _set_options({ENABLED: True})
         return
-    shared = _SHARED_CACHE.get()
-    has_users_cache = options[CACHE] and shared is None
-    if has_users_cache or not getattr(jax.config, ENABLED):
+
+    shared_cache = _SHARED_CACHE.get()
+    has_users_cache = options[CACHE] and shared_cache is None
+    if has_users_cache or not is_enabled:
         yield lambda: None
         return
-    apart = several and not coordinator.is_first() and compat.compiler() is not None
-    subfolder = f"process_{coordinator.rank_and_size()[0]}" if apart else ""
-    programs = _open_host_cache(folder) if paths.is_remote(folder) else folder / FOLDER
-    mine = programs and programs / subfolder
-    with (
-        scratch.create_folder() if shared is None else contextlib.nullcontext(shared) as cache,
-        _writing_in_every_process() if apart else contextlib.nullcontext(),
-    ):
-        if mine:
-            _fetch(mine, cache)
-        if not several:
-            _agree(cache)
-        known = {file.name for file in cache.iterdir()}
+
+    has_own_programs = (
+        has_cpu_processes and not coordinator.is_first() and compat.compiler() is not None
+    )
+    store = _open_host_cache(folder) if paths.is_remote(folder) else folder / FOLDER
+    if store is not None and has_own_programs:
+        store = store / f"process_{coordinator.rank_and_size()[0]}"
+
+    with contextlib.ExitStack() as stack:
+        cache = shared_cache or stack.enter_context(scratch.create_folder())
+        if has_own_programs:
+            stack.enter_context(_writing_in_every_process())
+        if store is not None:
+            _fetch(store, cache)
+        if not has_cpu_processes:
+            _clear_unless_same(cache)
+        stored_names = {file.name for file in cache.iterdir()}
 
         def keep() -> None:
-            if mine:
-                known.update(_store(cache, mine, known))
+            if store is not None:
+                stored_names.update(_store_new(cache, store, stored_names))
 
-        _switch({**OPTIONS, CACHE: str(cache)})
+        _set_options({**OPTIONS, CACHE: str(cache)})
         try:
             yield keep
         finally:
-            _switch(options)
+            _set_options(options)
 
 
 def _open_host_cache(folder: Path) -> Path | None:
@@ -152,7 +159,7 @@ def _writing_in_every_process() -> contextlib.AbstractContextManager[None]:
     return patches.replaced(compat.compiler(), "distributed", as_first)
 
 
-def _switch(options: dict[str, object]) -> None:
+def _set_options(options: dict[str, object]) -> None:
     for name, value in options.items():
         jax.config.update(name, value)
     compilation_cache.reset_cache()  # JAX reads the name of the folder only once.
@@ -163,12 +170,13 @@ def _fetch(folder: Path, cache: Path) -> None:
     for file in folder.glob("*-cache") if folder.is_dir() else ():
         with contextlib.suppress(OSError):
             content = file.read_bytes()
-            mac, program = content[:MAC_BYTES], content[MAC_BYTES:]
-            if provenance.is_mac(mac, file.name, program):
+            signature = content[:MAC_BYTES]
+            program = content[MAC_BYTES:]
+            if signatures.is_signed_program(signature, file.name, program):
                 (cache / file.name).write_bytes(program)
 
 
-def _agree(cache: Path) -> None:
+def _clear_unless_same(cache: Path) -> None:
     """Empties the cache unless all processes have the same programs.
 
     GPUs share the autotuning of a program, so a process that compiles it would wait forever for processes
@@ -181,19 +189,20 @@ def _agree(cache: Path) -> None:
             file.unlink()
 
 
-def _store(cache: Path, folder: Path, known: set[str]) -> set[str]:
+def _store_new(cache: Path, folder: Path, stored_names: set[str]) -> set[str]:
     """Signs and copies the programs that are new; returns their names."""
-    before = time.time() - COMPLETE_SECONDS
-    new = {file for file in cache.glob("*-cache") if file.name not in known}
-    complete = {file for file in new if file.stat().st_mtime < before}
+    complete_before = time.time() - COMPLETE_SECONDS
+    new_files = {file for file in cache.glob("*-cache") if file.name not in stored_names}
+    complete_files = {file for file in new_files if file.stat().st_mtime < complete_before}
     # A full disk is reported by the next checkpoint. Without these files a restart only takes longer.
     with contextlib.suppress(OSError):
-        for file in complete:
+        for file in complete_files:
             program = file.read_bytes()
-            if (mac := provenance.mac(file.name, program)) is None:
+            signature = signatures.sign_program(file.name, program)
+            if signature is None:
                 break
-            for made in (folder.parent, folder):
-                made.mkdir(mode=0o700, exist_ok=True)
+            folder.parent.mkdir(mode=0o700, exist_ok=True)
+            folder.mkdir(mode=0o700, exist_ok=True)
             with atomic.replacing(folder / file.name, durable=False) as handle:
-                handle.write(mac + program)
-    return {file.name for file in complete}
+                handle.write(signature + program)
+    return {file.name for file in complete_files}

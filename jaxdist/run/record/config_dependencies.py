@@ -21,8 +21,9 @@ from jaxdist.storage.home import cache_folder
 
 TFDS_VERSION = re.compile(r"\d+\.\d+\.\d+")
 MOST_BYTES = 2**20  # Larger files are taken to be data, not settings.
-CODE = {".py", ".pyc", ".so"}  # imported modules are recorded by `provenance.modules`
-BESIDE = "./"  # The prefix of all names in `checksums`, which tells them from the names of modules.
+CODE = {".py", ".pyc", ".so"}  # `config_modules.py` records imported modules.
+# This begins all names in `compute_checksums`, and tells them from the names of modules.
+BESIDE = "./"
 
 # The id of each listening thread, and the paths that it has opened.
 _listeners: list[tuple[int, list[str]]] = []
@@ -34,7 +35,7 @@ def recording_opened_files() -> Iterator[list[str]]:
     """Yields a list to which the path of every file that this thread opens for reading is added."""
     if not _hooked:
         _hooked.append(True)
-        sys.addaudithook(_hook)
+        sys.addaudithook(_record_opened_file)
     opened: list[str] = []
     listener = (threading.get_ident(), opened)
     _listeners.append(listener)
@@ -44,24 +45,24 @@ def recording_opened_files() -> Iterator[list[str]]:
         _listeners[:] = [other for other in _listeners if other is not listener]
 
 
-def checksums(opened: list[str], config: Path) -> dict[str, str]:
+def compute_checksums(opened: list[str], config: Path) -> dict[str, str]:
     """The SHA-256 of each small file below the config's folder or the working directory, by relative path.
 
     Args:
       opened: the paths collected by `recording_opened_files`.
       config: the config file.
     """
-    home = config.resolve().parent
-    places = {home, Path.cwd()} - {Path("/")}
-    texts = {}
-    for path in map(Path, sorted({*opened})):
+    config_folder = config.resolve().parent
+    places = {config_folder, Path.cwd()} - {Path("/")}
+    checksums = {}
+    for path in map(Path, sorted(set(opened))):
         if path.suffix in CODE or not any(_is_visible_in(place, path) for place in places):
             continue
         with contextlib.suppress(OSError):
             if path.is_file() and path.stat().st_size <= MOST_BYTES and not _is_prepared_data(path):
-                name = f"{BESIDE}{os.path.relpath(path, home)}"
-                texts[name] = hashlib.sha256(path.read_bytes()).hexdigest()
-    return texts
+                name = f"{BESIDE}{os.path.relpath(path, config_folder)}"
+                checksums[name] = hashlib.sha256(path.read_bytes()).hexdigest()
+    return checksums
 
 
 def _is_prepared_data(path: Path) -> bool:
@@ -84,14 +85,23 @@ def _is_visible_in(place: Path, path: Path) -> bool:
     return "site-packages" not in parts and not any(part.startswith(".") for part in parts)
 
 
-def _hook(event: str, arguments: tuple[Any, ...]) -> None:
-    if event == "open" and _listeners:
-        path, mode, flags = arguments
-        writes = flags & (os.O_WRONLY | os.O_RDWR) if mode is None else {*mode} & {*"wax+"}
-        if isinstance(path, str | os.PathLike) and not writes:
-            with contextlib.suppress(OSError):  # the working directory was deleted
-                # Resolved now, because a config may change the working directory.
-                absolute = os.path.abspath(os.fspath(path))
-                for thread, opened in _listeners:
-                    if thread == threading.get_ident():
-                        opened.append(absolute)
+def _record_opened_file(event: str, arguments: tuple[Any, ...]) -> None:
+    if event != "open" or not _listeners:
+        return
+    path, mode, flags = arguments
+    if _is_for_writing(mode, flags) or not isinstance(path, str | os.PathLike):
+        return
+
+    with contextlib.suppress(OSError):  # The working directory was deleted.
+        # The path is resolved now, because a config may change the working directory.
+        absolute = os.path.abspath(os.fspath(path))
+        for thread, opened in _listeners:
+            if thread == threading.get_ident():
+                opened.append(absolute)
+
+
+def _is_for_writing(mode: str | None, flags: int) -> bool:
+    """Whether a file is opened for writing. `os.open` has flags, and no mode."""
+    if mode is None:
+        return bool(flags & (os.O_WRONLY | os.O_RDWR))
+    return any(letter in mode for letter in "wax+")

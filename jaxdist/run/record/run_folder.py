@@ -27,8 +27,6 @@ host of the processes, metrics.jsonl is updated at each save, and the lock also 
 import contextlib
 import itertools
 import json
-import math
-import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -36,17 +34,16 @@ from typing import Any
 import jax
 
 from jaxdist.errors import NoRoom, NotFinite, Refused
-from jaxdist.processes import barriers, coordinator
+from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle import exits, goodput, protocol, tracebacks
-from jaxdist.run.record import config_diff, provenance
-from jaxdist.storage import atomic, lease, manifest, paths, redact_paths
+from jaxdist.run.record import config_diff, signatures
+from jaxdist.storage import atomic, lease, paths, redact_paths
 from jaxdist.storage.run_files import CHANGES, DIVERGED, FAILED, FINGERPRINT, SITE_FILES
 from jaxdist.storage.run_files import CHECKPOINTS as CHECKPOINTS
 from jaxdist.storage.run_files import RECORD as RECORD
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.package_versions import environment_versions
 from jaxdist.utils.package_versions import versions as versions
-from jaxdist.worker.shapes import size_bytes
 
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
@@ -54,59 +51,35 @@ DEFAULTS = "defaults"  # The parameters of a `jd.sweep`'s function that were not
 UNUSED_STEPS = "unused_steps"  # The field that counts the last steps, which never reach the model.
 WARNINGS = "warnings"  # The field that lists the result warnings of all starts.
 
+# A record of the first release keeps these fields when it is signed.
+KEPT_FIELDS = ("versions", "devices", "processes", "init_from", "source", FINGERPRINT, CHANGES)
+
 # The content of experiment.json.
 Record = Mapping[str, Any]
 
 
-def existing_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
+def read_existing_record(folder: Path, *, near: Any = None) -> dict[str, Any]:
     """The record in a folder; empty if the folder is new. A folder with unrelated files is rejected."""
     if paths.exists(folder / RECORD):
         return read_record(folder, near=near)
-    known = (lease.LOCK, SOURCE, *SITE_FILES, protocol.STATUS, protocol.ERROR, tracebacks.ERRORS)
-    # Temporary files of `replace`, in use or left by a killed process of this or an earlier release.
-    unfinished = [name + end for name in (*known, RECORD) for end in (atomic.UNFINISHED, ".tmp")]
-    if others := {x.name for x in paths.children(folder)} - {*known, *unfinished}:
+
+    own_files = (
+        lease.LOCK,
+        SOURCE,
+        *SITE_FILES,
+        protocol.STATUS,
+        protocol.ERROR,
+        tracebacks.ERRORS,
+    )
+    # `replace` has such temporary files, and a killed process of this or an earlier release leaves them.
+    suffixes = (atomic.UNFINISHED, ".tmp")
+    temporary_files = [name + suffix for name in (*own_files, RECORD) for suffix in suffixes]
+    other_files = {file.name for file in paths.children(folder)} - {*own_files, *temporary_files}
+    if other_files:
         raise Refused(
-            f"--workdir {folder} has {min(others)} and no {RECORD}: choose an empty folder"
+            f"--workdir {folder} has {min(other_files)} and no {RECORD}: choose an empty folder"
         )
     return {}
-
-
-def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
-    """Rejects a disk without enough space for the run's checkpoints.
-
-    Args:
-      folder: the run's folder. If it is in object storage, the host's temporary folder needs space for what
-        the devices of this process hold.
-      state: the state to save.
-      kept: how many checkpoints are kept; while the next one is written there is one more.
-
-    Raises:
-      Refused: on all processes, if one of them has too little space; the message has the numbers.
-    """
-    needed = size_bytes(state)
-    if paths.is_remote(folder):
-        needed = sum(_local_bytes(x) for x in jax.tree.leaves(state))
-        target, more, cure = Path(tempfile.gettempdir()), 1, "set TMPDIR"
-    else:
-        saved = min(len(manifest.list_saved_steps(folder / "checkpoints")), kept)
-        target, more, cure = folder, kept + 1 - saved, "choose another folder"
-    with barriers.share_refusal("room"):
-        if (free := paths.free_bytes(target)) is not None and free < more * needed:
-            raise Refused(
-                f"--workdir {target} has {free:,} bytes free, and {more} more "
-                f"checkpoint{'s' if more > 1 else ''} will need {more * needed:,}: {cure}"
-            )
-
-
-def _local_bytes(x: Any) -> int:
-    """The bytes of an array that the devices of this process hold, each part counted once."""
-    held = x.sharding.addressable_devices_indices_map(x.shape).values()
-    return (
-        len({str(index) for index in held})
-        * math.prod(x.sharding.shard_shape(x.shape))
-        * x.dtype.itemsize
-    )
 
 
 def write_record(folder: Path, fields: Record, *, before: Record, renewed: Record) -> None:
@@ -125,11 +98,13 @@ def write_record(folder: Path, fields: Record, *, before: Record, renewed: Recor
     # If there is a supervisor, it removes the file itself.
     if not paths.is_remote(folder) and not exits.is_supervised():
         goodput.clear_statuses(folder)
+
     if "signature" in before:
-        rest = {name: value for name, value in before.items() if name not in (DIVERGED, FAILED)}
-        if renewed or len(rest) < len(before):
-            renew(folder, rest, renewed)
+        unmarked = {name: value for name, value in before.items() if name not in (DIVERGED, FAILED)}
+        if renewed or len(unmarked) < len(before):
+            renew(folder, unmarked, renewed)
         return
+
     record = {
         **fields,
         "versions": environment_versions(),
@@ -138,34 +113,26 @@ def write_record(folder: Path, fields: Record, *, before: Record, renewed: Recor
     }
     if before:
         paths.replace(folder / FIRST_RECORD, paths.read(folder / RECORD).decode("utf-8"))
-        unchanged = [
-            "versions",
-            "devices",
-            "processes",
-            "init_from",
-            "source",
-            FINGERPRINT,
-            CHANGES,
-        ]
-        record |= {name: before[name] for name in unchanged if name in before}
+        record |= {name: before[name] for name in KEPT_FIELDS if name in before}
     record |= renewed
     _write_signed(record, folder, before)
 
 
 def renew(folder: Path, record: Record, fields: Mapping[str, Any]) -> None:
     """Replaces some fields of a record. New code and options are signed, because the user has named them."""
-    if any(name in fields for name in provenance.SIGNED):
+    if any(name in fields for name in signatures.SIGNED):
         _write_signed({**record, **fields}, folder, record)
     else:
         _write({**record, **fields}, folder)
 
 
 def _write_signed(record: Record, folder: Path, before: Record) -> None:
-    if before and not config_diff.same_source(before["source"], record["source"]):
+    if before and not config_diff.is_same_source(before["source"], record["source"]):
         files = (folder / f"config.{number}.py.txt" for number in itertools.count(1))
-        paths.replace(next(x for x in files if not paths.exists(x)), before["source"])
+        unused_file = next(file for file in files if not paths.exists(file))
+        paths.replace(unused_file, before["source"])
     paths.replace(folder / SOURCE, record["source"])
-    _write({**record, "signature": provenance.sign(record)}, folder)
+    _write({**record, "signature": signatures.sign(record)}, folder)
 
 
 def _write(record: Record, folder: Path) -> None:

@@ -14,7 +14,7 @@ def same_code(a: Record, b: Record) -> bool:
     """Whether two runs have the same config and modules, and were changed at the same steps, if at all."""
     steps = [[change["step"] for change in list_entries(record, CHANGES)] for record in (a, b)]
     is_alike = a.get("config") == b.get("config") and steps[0] == steps[1]
-    return is_alike and not provenance.edits(a, b)
+    return is_alike and not provenance.list_edits(a, b)
 
 
 def same_numbers(a: Record, b: Record) -> bool:
@@ -62,7 +62,7 @@ def notes(records: Mapping[str, Record]) -> list[str]:
     first_messages: dict[str, str] = {}
     for name, record in records.items():
         first = firsts.setdefault(record.get("config", ""), name)
-        for change in provenance.edits(records[first], record):
+        for change in provenance.list_edits(records[first], record):
             lines.setdefault(change, f"{change} between {first} and {name}")
         if record.get(EXTENDED) and FINGERPRINT not in record:
             lines.setdefault(EXTENDED, f"{name} was extended, and a schedule may have jumped there")

@@ -135,7 +135,9 @@ def inherit_state(
         with barriers.share_refusal("other config"), _catch_config_errors(has_fallback):
             other = _read_other(config, stored, named, context.log)
             differs = _list_changed_options(other, config)
-            is_same = config_diff.same_source(other.source, config.source) and differs <= MEMBERSHIP
+            is_same = (
+                config_diff.is_same_source(other.source, config.source) and differs <= MEMBERSHIP
+            )
             is_alike = is_same and "workers" not in differs
             old, like = _describe_other_state(
                 config if is_alike else other, trainer, is_alike=is_alike
@@ -229,7 +231,7 @@ def _init_from_stored_model(
 
 def _warn_of_lost_state(config: Config, stored: StoredRun, options: set[str]) -> None:
     """Warns if only options that a resumed run may change keep a new run from taking the whole state."""
-    if not coordinator.is_first() or not config_diff.same_source(stored.source, config.source):
+    if not coordinator.is_first() or not config_diff.is_same_source(stored.source, config.source):
         return
     settings = compare_settings(config, stored)
     causes = [x for x in settings.differences if x.option in options]
@@ -244,7 +246,7 @@ def _warn_of_lost_state(config: Config, stored: StoredRun, options: set[str]) ->
 def _read_other(config: Config, stored: StoredRun, named: str | None, log: Log) -> Config:
     """The config of the other run."""
     # If both runs have the same code, the user has already chosen to run it, so no signature is needed.
-    same = config_diff.same_source(stored.source, config.source)
+    same = config_diff.is_same_source(stored.source, config.source)
     try:
         return read_recorded(
             stored.folder, config=named or (str(config.path) if same else None), log=log

@@ -28,7 +28,7 @@ def mark_seeds(folders: Sequence[Path]) -> None:
     # A run of other library versions was not compared with the present code.
     by_versions: dict[str, dict[Path, Record]] = {}
     for folder in folders:
-        record = run_folder.existing_record(folder)
+        record = run_folder.read_existing_record(folder)
         if record:
             versions = json.dumps(fingerprint_of(record).get("versions"), sort_keys=True)
             by_versions.setdefault(versions, {})[folder] = record

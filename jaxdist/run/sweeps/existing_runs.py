@@ -55,7 +55,7 @@ def check_folders(
     for config, folder in zip(configs, folders, strict=True):
         _check_aliases(config, folder)
         _check_can_be_swept(config)
-        if run_folder.existing_record(folder):
+        if run_folder.read_existing_record(folder):
             existing.append((config, folder))
 
     kept = []

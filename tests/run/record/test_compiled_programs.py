@@ -8,7 +8,7 @@ import pytest
 import runs
 
 from jaxdist.cli import main
-from jaxdist.run.record import compiled_programs
+from jaxdist.run.record import compiled_programs, signatures
 from jaxdist.storage import paths
 
 
@@ -26,7 +26,7 @@ def no_other_cache(monkeypatch):
 def compile_in(folder):
     """Compiles a program as a new process would, and returns the files that the folder has then."""
     jax.clear_caches()
-    with compiled_programs.cached_in(folder) as keep:
+    with compiled_programs.caching_programs(folder) as keep:
         assert jax.jit(lambda x: jnp.sin(x) * 3)(jnp.float32(0)) == 0
         keep()
     files = (folder / "compiled").glob("*") if (folder / "compiled").exists() else ()
@@ -53,7 +53,7 @@ def test_a_program_that_this_user_did_not_sign_here_is_not_run(tmp_path, monkeyp
     if change == "another key":
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     if change == "another machine":
-        monkeypatch.setattr(compiled_programs.provenance, "_instruction_set", lambda: "other")
+        monkeypatch.setattr(signatures, "_describe_instruction_set", lambda: "other")
     again = compile_in(tmp_path)
     assert again.keys() == first.keys()
     assert all(again[name][0] != first[name][0] for name in first), "all were compiled again"
@@ -62,7 +62,7 @@ def test_a_program_that_this_user_did_not_sign_here_is_not_run(tmp_path, monkeyp
 def compile_in_bucket(name, cache_home):
     """Like `compile_in` for a run in object storage; returns the inodes of all programs on this host."""
     jax.clear_caches()
-    with compiled_programs.cached_in(paths.folder(f"memory://bucket/{name}")) as keep:
+    with compiled_programs.caching_programs(paths.folder(f"memory://bucket/{name}")) as keep:
         assert jax.jit(lambda x: jnp.sin(x) * 3)(jnp.float32(0)) == 0
         keep()
     return {file: file.stat().st_ino for file in cache_home.glob("jaxdist/compiled/*/*")}

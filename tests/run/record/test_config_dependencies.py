@@ -17,7 +17,7 @@ def test_only_files_read_by_the_config_itself_count(tmp_path):
         thread.start()
         thread.join()
     status.read_text()
-    assert list(config_dependencies.checksums(opened, tmp_path / "config.py")) == [
+    assert list(config_dependencies.compute_checksums(opened, tmp_path / "config.py")) == [
         "./settings.json"
     ]
 
@@ -27,6 +27,6 @@ def test_all_processes_list_the_files_in_the_same_order(tmp_path):
     for name in names:
         (tmp_path / name).write_text(name)
     opened = [str(tmp_path / name) for name in reversed(names)]
-    assert [*config_dependencies.checksums(opened, tmp_path / "config.py")] == [
+    assert [*config_dependencies.compute_checksums(opened, tmp_path / "config.py")] == [
         f"./{x}" for x in names
     ]

@@ -14,7 +14,7 @@ import runs
 from jaxdist.cli import main
 from jaxdist.errors import Refused
 from jaxdist.run.config import config_file
-from jaxdist.run.record import provenance, run_folder
+from jaxdist.run.record import config_modules, provenance, run_folder, signatures
 
 HELPED = runs.SMALL.replace("import jaxdist as jd\n", "import jaxdist as jd\nimport the_helper\n")
 
@@ -96,9 +96,9 @@ def test_a_record_that_was_changed_is_not_this_users(finished, change):
     _, folder = finished
     file = folder / "experiment.json"
     record = run_folder.read_record(folder)
-    assert provenance.is_signed_by_user(record)
+    assert signatures.is_signed_by_user(record)
     record[change] = {"steps": 2} if change in ("keywords", "modules") else "x\u00e9"
-    assert not provenance.is_signed_by_user(record)
+    assert not signatures.is_signed_by_user(record)
     file.write_text(json.dumps(record))
     with pytest.raises(Refused):
         config_file.read_recorded(folder)
@@ -156,21 +156,21 @@ def test_a_record_without_this_users_key_needs_a_named_config(
 def test_the_key_is_this_users_alone(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     record = {"config": "a", "source": "", "keywords": {}, "modules": {}}
-    record["signature"] = provenance.sign(record)
-    assert provenance.is_signed_by_user(record)
+    record["signature"] = signatures.sign(record)
+    assert signatures.is_signed_by_user(record)
     key = tmp_path / "jaxdist" / "key"
     assert stat.S_IMODE(key.stat().st_mode) == 0o600
     assert [p.name for p in key.parent.iterdir()] == ["key"]
     key.chmod(0o644)
-    assert not provenance.is_signed_by_user(record)
-    assert provenance.sign(record) == ""
+    assert not signatures.is_signed_by_user(record)
+    assert signatures.sign(record) == ""
     key.chmod(0o600)
-    assert provenance.is_signed_by_user(record)
+    assert signatures.is_signed_by_user(record)
     key.rename(tmp_path / "elsewhere")
     key.symlink_to(tmp_path / "elsewhere")
-    assert not provenance.is_signed_by_user(record)
+    assert not signatures.is_signed_by_user(record)
     monkeypatch.setenv("XDG_STATE_HOME", "/proc/nowhere")
-    assert provenance.sign(record) == ""
+    assert signatures.sign(record) == ""
 
 
 @pytest.mark.slow
@@ -217,14 +217,14 @@ def test_modules_that_nobody_installed_are_known_by_their_text(tmp_path, monkeyp
     (tmp_path / "the_other.py").write_text("VALUE = 1\n")
     config = tmp_path / "config.py"
     config.write_text("def experiment():\n    import numpy, the_package\n")
-    assert provenance.modules(config) == {}
+    assert config_modules.compute_checksums(config) == {}
     runpy.run_path(str(config))["experiment"]()
-    modules = provenance.modules(config)
+    modules = config_modules.compute_checksums(config)
     assert list(modules) == ["the_other", "the_package", "the_package.first"]
     (tmp_path / "the_other.py").write_text("VALUE = 2\n")
-    now = provenance.modules(config)
+    now = config_modules.compute_checksums(config)
     assert [name for name in modules if modules[name] != now[name]] == ["the_other"]
-    changes = provenance.changed({"modules": modules}, {"modules": now})
+    changes = provenance.list_changes({"modules": modules}, {"modules": now})
     assert changes == ["module the_other has changed"]
 
 
