@@ -68,7 +68,7 @@ def run(
         from jaxdist.run.state.best_checkpoint import resolve_step
 
         step = resolve_step(folder, step)
-        if config is None and (line := restored.recorded_evaluation(folder, step)):
+        if config is None and (line := restored.read_recorded_evaluation(folder, step)):
             print(
                 "recorded by jd.train; to evaluate it again, write --config FILE with the same experiment"
             )

@@ -320,7 +320,7 @@ def stored_model(
 ) -> Model:
     """The model in a folder; `read` takes the place of `_read_data` for the readout of a run."""
     exported = paths.exists(root / ABOUT)
-    source = root if exported else saved_state.model_folder(root, step)
+    source = root if exported else saved_state.find_model_folder(root, step)
     try:
         about = read_about(source)
     except (NoRoom, Refused):  # The object store has failed for minutes, or the file is too large.
@@ -519,7 +519,7 @@ def read_state(
     arrays = {name: x for (name, _), x in zip(changing, restored.state, strict=True)}
     if frozen:
         stored = [(name.removeprefix(ONCE).lstrip("."), x) for name, x in frozen.items()]
-        at = saved_state.frozen_step(root, restored.step)
+        at = saved_state.find_frozen_step(root, restored.step)
         entries = read_arrays(root / FROZEN, stored, step=at, partial=form, reader=reader)
         if entries is None:
             raise Refused(f"{root / FROZEN} is gone, which holds parameters of this run")

@@ -34,7 +34,7 @@ def unpacked_model(
       scratch: a folder on the disk that gets the files. None means the system's temporary folder.
       without: the name of a frozen parameter subtree that is neither read nor returned.
     """
-    names = exported_model.read_about(saved_state.model_folder(root, step))["parameters"]
+    names = exported_model.read_about(saved_state.find_model_folder(root, step))["parameters"]
     kept = [i for i, name in enumerate(names) if name[:1] != [without]]
 
     def read(root: Path, wanted: list[Any], readout: Any, step: Any, form: int) -> Any:

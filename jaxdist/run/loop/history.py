@@ -14,8 +14,8 @@ from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.loop.counted_evaluations import EvaluationCounter
 from jaxdist.run.state.best_checkpoint import (
     LATE_EVALUATION,
-    comparable_scores,
-    evaluations_changed_at,
+    find_comparable_scores,
+    find_last_evaluation_change,
     list_earlier_winners,
     read_extras,
 )
@@ -64,7 +64,7 @@ def read_counted_evaluations(experiment: Experiment, folder: Path, step: int) ->
 def _drop_outdated_scores(history: History, folder: Path, metric: str) -> History:
     """If other evaluations give the earlier best model another score, early stopping begins from that."""
     stored = StoredRun.read(folder)
-    changed_at = evaluations_changed_at(stored)
+    changed_at = find_last_evaluation_change(stored)
     late_evaluations = stored.record.get(LATE_EVALUATION, {})
     renewed = []
     is_outdated = False
@@ -178,7 +178,7 @@ def make_retention_policy(
             for step in steps:
                 if step not in extras:
                     extras[step] = manifest.read_extra(saves / str(step))
-            scores = comparable_scores(
+            scores = find_comparable_scores(
                 saves.parent, {step: extras[step] for step in steps}, keep.best
             )
         except OSError:

@@ -19,7 +19,7 @@ from jaxdist.run.record import run_folder
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import (
     LATE_EVALUATION,
-    evaluations_changed_at,
+    find_last_evaluation_change,
     list_earlier_winners,
     read_best,
     read_extras,
@@ -103,7 +103,7 @@ def record_late_evaluation(folder: Path, step: int, metrics: Mapping[str, float]
 
 
 def _list_outdated_winners(stored: StoredRun, metric: str) -> list[int]:
-    changed_at = evaluations_changed_at(stored)
+    changed_at = find_last_evaluation_change(stored)
     if not changed_at:
         return []
     winners = list_earlier_winners(stored, read_extras(stored.folder), metric)

@@ -30,7 +30,7 @@ from jaxdist.run.loop.unused_steps import describe_pending_gradients
 from jaxdist.run.loop.watched_metric import LOWERED_AT, PLATEAU
 from jaxdist.run.reports.sample import read_sample
 from jaxdist.run.state import saved_state
-from jaxdist.run.state.best_checkpoint import apply_late_evaluation, best_step, read_best
+from jaxdist.run.state.best_checkpoint import apply_late_evaluation, find_best_step, read_best
 from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.storage.run_files import QUALITY
@@ -123,7 +123,7 @@ class Outcome(NamedTuple, Generic[ModelT]):
     def best(self) -> "Outcome[ModelT]":
         """The outcome at the step that `Keep(best=...)` has chosen, with its `metrics` and `model`."""
         folder = self._check_folder("best model")
-        step = best_step(folder)
+        step = find_best_step(folder)
         stored = StoredRun.read(folder)
         records = stream_metrics(folder, wanted=may_be_evaluated)
         record = next((x for x in records if x["step"] == step), {"step": step})

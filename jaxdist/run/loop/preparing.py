@@ -159,7 +159,7 @@ def prepare(
     if earlier_run is not None:
         source = earlier_run.folder
     else:
-        source = warm_start.source_of(folder, init_from.folder, resume=resume)
+        source = warm_start.find_source(folder, init_from.folder, resume=resume)
         if source:
             # This comes first, because parameters of other shapes would fail in the task, with a traceback.
             inherited_state, origin = warm_start.inherit_state(

@@ -21,8 +21,8 @@ from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.plateau import Plateau
 from jaxdist.run.state.best_checkpoint import (
-    evaluations_changed_at,
     find_current_scores,
+    find_last_evaluation_change,
     read_extras,
 )
 from jaxdist.storage.stored_run import StoredRun
@@ -64,7 +64,7 @@ class WatchedMetric:
         stored = StoredRun.read(context.folder)
         scores = find_current_scores(stored, read_extras(context.folder), self._name or "")
         best_cost = min((self._sign * score for score in scores.values()), default=math.inf)
-        return [best_cost, evaluations_changed_at(stored)]
+        return [best_cost, find_last_evaluation_change(stored)]
 
     def update(self, metrics: Mapping[str, float], counted: Collection[str]) -> bool:
         """Takes the evaluations of a step, and returns whether none so far was better.

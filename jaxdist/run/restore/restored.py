@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
@@ -29,7 +30,7 @@ class RestoredRun(NamedTuple):
 
     experiment: Experiment
     trainer: Trainer
-    state: Any
+    state: State
     step: int
 
 
@@ -58,7 +59,7 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
     return RestoredRun(fitted, trainer, restored.state, restored.step)
 
 
-def recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]:
+def read_recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]:
     """The evaluation of a step in a run of `jd.train`; None means the last one up to the newest checkpoint.
 
     Such a run has no config that could evaluate it again. The result is empty for other runs, and if there is
@@ -67,9 +68,11 @@ def recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]
     stored = StoredRun.read(folder)
     if stored.source:
         return {}
-    lines = stream_metrics(folder, wanted=may_be_evaluated)
+
+    records = stream_metrics(folder, wanted=may_be_evaluated)
     if step is not None:
-        record = next((line for line in lines if line["step"] == step), {})
-        return record and apply_late_evaluation(stored, step, record)
-    saved = step_folders.latest(folder / saved_state.CHECKPOINTS) or 0
-    return max((x for x in lines if x["step"] <= saved), key=lambda x: x["step"], default={})
+        record = next((x for x in records if x["step"] == step), None)
+        return {} if record is None else apply_late_evaluation(stored, step, record)
+    saved_step = step_folders.latest(folder / saved_state.CHECKPOINTS) or 0
+    saved_records = (x for x in records if x["step"] <= saved_step)
+    return max(saved_records, key=lambda x: x["step"], default={})

@@ -8,7 +8,7 @@ import json
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -57,62 +57,92 @@ def read(
             step = coordinator.broadcast_json("migrated step", newest)
         if step is None or not step_folders.has_step(folder / CHECKPOINTS, step):
             raise
-        if (restored := _migrated(folder, trainer, like, step, heartbeat)) is None:
+        restored = _migrate(folder, trainer, like, step, heartbeat)
+        if restored is None:
             raise
     if resumes and coordinator.is_first():
         saved_state.record_migration(folder, step, restored.refused)
     return restored
 
 
-def _migrated(
+def _migrate(
     folder: Path, trainer: Trainer, like: State, step: int, heartbeat: Callable[[], None]
 ) -> Restored | None:
     """The migrated state; None if a change of roles does not explain why the checkpoint differs."""
     flat = flatten(merge(jax.eval_shape(trainer.programs.readout, like)))
-    leaves, names = orbax_arrays.leaves_with_paths(like), _spellings(flat)
-    stored, wanted = (
-        _stored_leaves(folder, step, names),
-        role_changes.parse_leaves(orbax_arrays.describe_leaves(leaves), names),
-    )
-    if (sources := role_changes.match_sources(stored, wanted)) is None:
+    leaves = orbax_arrays.leaves_with_paths(like)
+    spellings = _list_spellings(flat)
+    stored = _list_stored_leaves(folder, step, spellings)
+    wanted = role_changes.parse_leaves(orbax_arrays.describe_leaves(leaves), spellings)
+    sources = role_changes.match_sources(stored, wanted)
+    if sources is None:
         return None
-    state = jax.tree.leaves(trainer.init(_model(folder, step, flat, stored)))
-    shapes = [x for _, x in leaves]
-    kept = {i: x for i, x in enumerate(sources) if x and x.field[0] == wanted[i].field[0]}
-    frozen = {
-        i: x.name.removeprefix(ONCE).lstrip(".") for i, x in kept.items() if x.name.startswith(ONCE)
-    }
-    changing = {i: x.name for i, x in kept.items() if i not in frozen}
 
-    def restore(subfolder: str, at: int | None, chosen: Mapping[int, str]) -> Restored:
-        for i in chosen:
+    state = jax.tree.leaves(trainer.init(_assemble_model(folder, step, flat, stored)))
+    shapes = [shape for _, shape in leaves]
+    plan = _plan_reads(wanted, sources, shapes)
+
+    def restore(subfolder: str, number: int | None, names: Mapping[int, str]) -> Restored:
+        for i in names:
             state[i] = None  # A large model does not fit twice.
-        asked = [(name, shapes[i]) for i, name in chosen.items()]
+        targets = [(name, shapes[i]) for i, name in names.items()]
         restored = read_arrays(
-            folder / subfolder, asked, step=at, heartbeat=heartbeat, partial=manifest.FORMAT
+            folder / subfolder, targets, step=number, heartbeat=heartbeat, partial=manifest.FORMAT
         )
         assert restored is not None, "a named step is read or rejected"
         seen = set()
-        for (i, name), x in zip(chosen.items(), restored.state, strict=True):
+        for (i, name), x in zip(names.items(), restored.state, strict=True):
             state[i] = jnp.copy(x) if name in seen else x  # A step cannot donate an array twice.
             seen.add(name)
         return restored
 
-    extra = restore(CHECKPOINTS, step, changing).extra
-    if frozen:
-        restore(FROZEN, saved_state.frozen_step(folder, step), frozen)
-    copied = {i: x for i, x in enumerate(sources) if x and i not in kept and not is_key(shapes[i])}
-    for i, x in zip(copied, _on_host(folder, step, [*copied.values()]), strict=True):
-        copies = np.broadcast_to(x, shapes[i].shape)
+    extra = restore(CHECKPOINTS, step, plan.changing).extra
+    if plan.frozen:
+        restore(FROZEN, saved_state.find_frozen_step(folder, step), plan.frozen)
+    host_arrays = _read_to_host(folder, step, list(plan.copied.values()))
+    for i, array in zip(plan.copied, host_arrays, strict=True):
+        copies = np.broadcast_to(array, shapes[i].shape)
         state[i] = jax.make_array_from_callback(
             copies.shape, shapes[i].sharding, copies.__getitem__
         )
+
     state = jax.device_put(state, [x.sharding for x in shapes])
-    message = f"step {step} was migrated: {_summary(flat, stored, wanted, sources)}"
+    message = f"step {step} was migrated: {_describe_migration(flat, stored, wanted, sources)}"
     return Restored(jax.tree.structure(like).unflatten(state), step, extra, (message,))
 
 
-def _spellings(flat: Flat) -> dict[Name, str]:
+class _ReadPlan(NamedTuple):
+    """Where the leaves of a migrated state come from, by their indices in that state.
+
+    Attributes:
+      changing: the names of those in the checkpoint.
+      frozen: the names of those among the frozen arrays.
+      copied: the stored leaves that move between the shared and the local state, through the host.
+    """
+
+    changing: dict[int, str]
+    frozen: dict[int, str]
+    copied: dict[int, Leaf]
+
+
+def _plan_reads(
+    wanted: Sequence[Leaf], sources: Sequence[Leaf | None], shapes: Sequence[jax.ShapeDtypeStruct]
+) -> _ReadPlan:
+    plan = _ReadPlan(changing={}, frozen={}, copied={})
+    for i, source in enumerate(sources):
+        if source is None:
+            continue
+        if source.field[0] != wanted[i].field[0]:
+            if not is_key(shapes[i]):
+                plan.copied[i] = source
+        elif source.name.startswith(ONCE):
+            plan.frozen[i] = source.name.removeprefix(ONCE).lstrip(".")
+        else:
+            plan.changing[i] = source.name
+    return plan
+
+
+def _list_spellings(flat: Flat) -> dict[Name, str]:
     """The paths under which a state may have the arrays of a model, or its numbers that are static now."""
     paths = [path for entry in flat.entries for path in entry.paths]
     paths += [slot.path for slot in flat.structure.slots if isinstance(slot.value, float)]
@@ -123,92 +153,116 @@ def _spellings(flat: Flat) -> dict[Name, str]:
     return names
 
 
-def _stored_leaves(folder: Path, step: int, names: Mapping[Name, str]) -> list[Leaf]:
+def _list_stored_leaves(folder: Path, step: int, names: Mapping[Name, str]) -> list[Leaf]:
     """The leaves of a checkpoint, and the frozen arrays that belong to it."""
 
-    def signature(path: Path) -> list[Any]:
+    def read_signature(path: Path) -> list[Any]:
         return json.loads(manifest.read_listed(path, "about/metadata"))["leaves"]
 
-    stored = role_changes.parse_leaves(signature(folder / CHECKPOINTS / str(step)), names)
-    if (at := saved_state.frozen_step(folder, step)) is None:
-        return stored
-    frozen = [[f"{ONCE}.{name}", *kind] for name, *kind in signature(folder / FROZEN / str(at))]
-    changing = find_roles(stored)
-    return stored + [x for x in role_changes.parse_leaves(frozen, names) if x.array not in changing]
+    leaves = role_changes.parse_leaves(read_signature(folder / CHECKPOINTS / str(step)), names)
+    frozen_step = saved_state.find_frozen_step(folder, step)
+    if frozen_step is None:
+        return leaves
+
+    signature = read_signature(folder / FROZEN / str(frozen_step))
+    signature = [[f"{ONCE}.{name}", *array_type] for name, *array_type in signature]
+    changing = find_roles(leaves)
+    return leaves + [
+        x for x in role_changes.parse_leaves(signature, names) if x.array not in changing
+    ]
 
 
-def _on_host(folder: Path, step: int, leaves: Sequence[Leaf]) -> list[np.ndarray]:
+def _read_to_host(folder: Path, step: int, leaves: Sequence[Leaf]) -> list[np.ndarray]:
     if not leaves:
         return []
-    wanted = [["step", [], "int32"], *(x[:3] for x in leaves)]
+    wanted = [["step", [], "int32"], *((x.name, x.shape, x.dtype) for x in leaves)]
     arrays, _ = read_state(folder, wanted, step, manifest.FORMAT)
     return [np.asarray(arrays[x.name]) for x in leaves]
 
 
-def _model(folder: Path, step: int, flat: Flat, stored: Sequence[Leaf]) -> Any:
+def _assemble_model(folder: Path, step: int, flat: Flat, stored: Sequence[Leaf]) -> Any:
     """The stored model: the arrays that all workers share, and the readout of the others."""
     shapes = {format_path(leaf.path): leaf.value for leaf in flat.leaves}
-    values = {path: make_key(x, 0) for path, x in shapes.items() if is_key(x)}  # restored later
-    shared = [x for x in stored if x.is_value and x.field[0] == "shared" and x.array not in values]
-    host_arrays: dict[Any, Any] = dict(
-        zip((x.array for x in shared), _on_host(folder, step, shared), strict=True)
-    )
-    host_arrays |= values
-    if shapes.keys() - host_arrays.keys():
-        readout, names = stored_model(folder, step, None), _spellings(flat)
+    # These stand in for the random keys, which are restored later.
+    keys = {path: make_key(x, 0) for path, x in shapes.items() if is_key(x)}
+    shared = [x for x in stored if x.is_value and x.field[0] == "shared" and x.array not in keys]
+    shared_arrays = _read_to_host(folder, step, shared)
+    arrays: dict[str | None, Any] = {
+        leaf.array: array for leaf, array in zip(shared, shared_arrays, strict=True)
+    }
+    arrays.update(keys.items())
+
+    if shapes.keys() - arrays.keys():
+        readout = stored_model(folder, step, None)
+        spellings = _list_spellings(flat)
         pairs = zip(readout.names, readout.data, strict=True)
-        host_arrays = {names.get(to_name(name)): np.asarray(x) for name, x in pairs} | host_arrays
-    for path, x in shapes.items():
-        if path not in host_arrays or (host_arrays[path].shape, host_arrays[path].dtype) != (
-            x.shape,
-            x.dtype,
-        ):
+        arrays = {spellings.get(to_name(name)): np.asarray(x) for name, x in pairs} | arrays
+
+    for path, expected in shapes.items():
+        array = arrays.get(path)
+        if array is None or array.shape != expected.shape or array.dtype != expected.dtype:
             raise Refused(
-                f"step {step} has no array {path!r} of {x.dtype}{[*x.shape]}: restore it with the model that "
-                "it was saved with"
+                f"step {step} has no array {path!r} of {expected.dtype}{[*expected.shape]}: restore it with "
+                "the model that it was saved with"
             )
-    return flat.structure.merge([host_arrays[path] for path in shapes])
+    return flat.structure.merge([arrays[path] for path in shapes])
 
 
-def _summary(
+def _describe_migration(
     flat: Flat, stored: Sequence[Leaf], wanted: Sequence[Leaf], sources: Sequence[Leaf | None]
 ) -> str:
     """Says which roles have changed, and what starts from scratch."""
-    after = {
-        format_path(x.path): f"the constant {x.value!r}"
-        for x in flat.structure.slots
-        if isinstance(x.value, float)
-    }
-    after |= {
-        format_path(path): "tied, with the value at the first path"
-        for x in flat.entries
-        for path in x.paths[1:]
-    }
-    after |= find_roles(wanted)
-    changes = defaultdict(list)
-    for array, role in find_roles(stored).items():
-        if after[array] != role:
-            changes[f"from {role} to {after[array]}"].append(array)
+    new_roles = _describe_new_roles(flat, wanted)
+    arrays_by_change = defaultdict(list)
+    for array, old_role in find_roles(stored).items():
+        if new_roles[array] != old_role:
+            arrays_by_change[f"from {old_role} to {new_roles[array]}"].append(array)
+    changes = [
+        f"{_join_names(arrays)} changed {change}" for change, arrays in arrays_by_change.items()
+    ]
+
+    new_leaves = [leaf for leaf, source in zip(wanted, sources, strict=True) if source is None]
+    kept_leaves = [leaf for leaf, source in zip(wanted, sources, strict=True) if source is not None]
     # Packed copies of the parameters were made from the stored weights.
-    new = [x for x, source in zip(wanted, sources, strict=True) if source is None]
-    lost = [x.name for x in new if not x.is_value and "params" not in x.field]
-    parts = [f"{_listed(arrays)} changed {change}" for change, arrays in changes.items()]
-    but = f", but {_listed(lost)} started from scratch" if lost else ""
-    if is_packed := any(x.array is None and x.name in lost for x in new):
-        but += ". Such a buffer packs the state of several arrays, also of those that are still trained"
-    kept = {x.field for x, source in zip(wanted, sources, strict=True) if source}
-    has_count = any(field[-1] == "count" for field in kept)
-    if has_count and any({"nu", "dealt", "even"} & {*x.field} for x in new):
-        but += (
-            ". The optimizer's step count continues, so Adam does not correct the bias of new moments, and "
+    lost = [x.name for x in new_leaves if not x.is_value and "params" not in x.field]
+    has_lost_buffer = any(x.array is None and x.name in lost for x in new_leaves)
+    kept = (
+        "The weights" if has_lost_buffer else "The weights and the state of what is still trained"
+    )
+    outcome = f"{kept} were kept"
+    if lost:
+        outcome += f", but {_join_names(lost)} started from scratch"
+
+    sentences = ["; ".join(changes), outcome]
+    if has_lost_buffer:
+        sentences.append(
+            "Such a buffer packs the state of several arrays, also of those that are still trained"
+        )
+    keeps_count = any(x.field[-1] == "count" for x in kept_leaves)
+    if keeps_count and any({"nu", "dealt", "even"} & set(x.field) for x in new_leaves):
+        sentences.append(
+            "The optimizer's step count continues, so Adam does not correct the bias of new moments, and "
             "their steps can be several times too long; to avoid that, start a new run from this model"
         )
     averaged = {x.array for x in stored if x.array and "average" in x.field}
-    if frozen := sorted(x for x in averaged if after[x] == "frozen"):
-        but += f". The EMA of {_listed(frozen)} was dropped"
-    what = "" if is_packed else " and the state of what is still trained"
-    return f"{'; '.join(parts)}. The weights{what} were kept{but}"
+    now_frozen = sorted(array for array in averaged if new_roles[array] == "frozen")
+    if now_frozen:
+        sentences.append(f"The EMA of {_join_names(now_frozen)} was dropped")
+    return ". ".join(sentences)
 
 
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
+def _describe_new_roles(flat: Flat, wanted: Sequence[Leaf]) -> dict[str, str]:
+    """What each path of the model is now: an array with a role, a constant, or tied to another path."""
+    roles = {}
+    for slot in flat.structure.slots:
+        if isinstance(slot.value, float):
+            roles[format_path(slot.path)] = f"the constant {slot.value!r}"
+    for entry in flat.entries:
+        for path in entry.paths[1:]:
+            roles[format_path(path)] = "tied, with the value at the first path"
+    return roles | find_roles(wanted)
+
+
+def _join_names(names: Sequence[str]) -> str:
+    text = ", ".join(names[:3])
+    return f"{text} and {len(names) - 3} more" if len(names) > 3 else text

@@ -35,7 +35,7 @@ from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 from jaxdist.run.state.saved_state import MODEL
 from jaxdist.storage import paths
 from jaxdist.storage.stored_run import StoredRun
-from jaxdist.type_aliases import Log
+from jaxdist.type_aliases import Log, PyTree
 from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import AXIS
 
@@ -62,7 +62,7 @@ class InitFrom(NamedTuple):
 NOTHING = InitFrom()
 
 
-def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | None:
+def find_source(folder: Path, init_from: Path | None, *, resume: str) -> Path | None:
     """The folder of the run from which a new run starts; None if it has a checkpoint, or starts afresh.
 
     Args:
@@ -84,8 +84,8 @@ def source_of(folder: Path, init_from: Path | None, *, resume: str) -> Path | No
     if step_folders.steps(folder / "checkpoints"):
         return None
     if init_from is None and paths.exists(folder / run_folder.RECORD):
-        before = StoredRun.read(folder).init_from
-        init_from = paths.folder(before) if before else None
+        recorded = StoredRun.read(folder).init_from
+        init_from = paths.folder(recorded) if recorded else None
     if init_from is None:
         return None
     if resume not in ("auto", "force"):
@@ -124,25 +124,25 @@ def inherit_state(
         reached the last step, or see `jd.resize`.
     """
     stored = StoredRun.read(folder)
-    best = read_best(stored) if step is None and coordinator.is_first() else None
-    if best is not None and best.step != stored.saved_step:
-        context.log(
-            f"--init-from-step best would start from step {best.step}, the best of {folder}"
-        )
+    if step is None and coordinator.is_first():
+        _suggest_best_step(stored, context.log)
     step = resolve_step(folder, step)
+
     has_fallback = not named and paths.exists(folder / MODEL)
     try:
         with barriers.share_refusal("other config"), _catch_config_errors(has_fallback):
-            other = _read_other(config, stored, named, context.log)
-            differs = _list_changed_options(other, config)
-            is_same = (
-                config_diff.is_same_source(other.source, config.source) and differs <= MEMBERSHIP
-            )
-            is_alike = is_same and "workers" not in differs
-            old, like = _describe_other_state(
-                config if is_alike else other, trainer, is_alike=is_alike
-            )
-        restored = role_migration.read(folder, old, like, step=step, heartbeat=context.heartbeat)
+            old_config = _read_other_config(config, stored, named, context.log)
+            changed_options = _list_changed_options(old_config, config)
+            is_same_source = config_diff.is_same_source(old_config.source, config.source)
+            is_same_experiment = is_same_source and changed_options <= MEMBERSHIP
+            if is_same_experiment and "workers" not in changed_options:
+                old_trainer = trainer
+                like = trainer.abstract_state(initializer(config.experiment))
+            else:
+                old_trainer, like = _describe_other_state(old_config, trainer.mesh)
+        restored = role_migration.read(
+            folder, old_trainer, like, step=step, heartbeat=context.heartbeat
+        )
         if restored is None:
             raise Refused(f"--init-from {folder} has no checkpoint; run jaxdist train there first")
     except Refused as error:
@@ -153,38 +153,41 @@ def inherit_state(
             context.log(f"--init-from reads only the stored model of {folder} ({error})")
         return state, origin
 
-    where = f"from step {restored.step} of {folder}, {other.experiment.workers} workers"
-    where = "; ".join([*restored.refused, where])
+    origin = f"from step {restored.step} of {folder}, {old_config.experiment.workers} workers"
+    origin = "; ".join([*restored.refused, origin])
     has_steps_left = restored.step < config.experiment.steps
-    if is_same and differs and not has_steps_left:
+    if is_same_experiment and changed_options and not has_steps_left:
         raise Refused(
             f"--init-from {folder} is at step {restored.step}, and the new run has "
             f"{config.experiment.steps} steps: expected more than {restored.step}; write for example --steps "
             f"{2 * restored.step}"
         )
+
     # With the same options, a finished run is the start for an edited module or for other data.
-    if not is_same or not has_steps_left:
-        _warn_of_lost_state(config, stored, differs - MEMBERSHIP)
-        message = f"{where}: {ONLY_PARAMETERS}"
-        if is_same:
+    if not is_same_experiment or not has_steps_left:
+        _warn_of_lost_state(config, stored, changed_options - MEMBERSHIP)
+        message = f"{origin}: {ONLY_PARAMETERS}"
+        if is_same_experiment:
             message += f"; with more than {restored.step} steps, a new run takes the whole state"
-        params = old.programs.readout(restored.state)
+        params = old_trainer.programs.readout(restored.state)
         del restored  # A large model has no room for both states.
-        entries = list_entries(params)
-        arrays = {to_name(entry.path): x for entry, x in entries}
-        streams = {
-            to_name(entry.path) for entry, _ in entries if is_kind(entry.variable, "RngState")
-        }
-        return _init_from_arrays(config, trainer, arrays, streams), message
-    if old is trainer:
-        return restored.state, f"{where}: copied the whole state"
-    state, summary = resize(restored.state, old, trainer, donate=True)
+        return _init_from_params(config, trainer, params), message
+
+    if old_trainer is trainer:
+        return restored.state, f"{origin}: copied the whole state"
+    state, summary = resize(restored.state, old_trainer, trainer, donate=True)
     if coordinator.is_first():
-        streams = other.experiment.task.stream, config.experiment.task.stream
-        reshuffling = describe_reshuffling(*streams, restored.step)
+        old_stream = old_config.experiment.task.stream
+        reshuffling = describe_reshuffling(old_stream, config.experiment.task.stream, restored.step)
         if reshuffling:
             warn(reshuffling)
-    return state, f"{where}, {config.experiment.workers} from now on: {summary}"
+    return state, f"{origin}, {config.experiment.workers} from now on: {summary}"
+
+
+def _suggest_best_step(stored: StoredRun, log: Log) -> None:
+    best = read_best(stored)
+    if best is not None and best.step != stored.saved_step:
+        log(f"--init-from-step best would start from step {best.step}, the best of {stored.folder}")
 
 
 @contextlib.contextmanager
@@ -204,18 +207,19 @@ def _list_changed_options(old: Config, new: Config) -> set[str]:
     return {x for x in old_options | new_options if old_options.get(x) != new_options.get(x)}
 
 
-def _describe_other_state(
-    other: Config, trainer: Trainer, *, is_alike: bool
-) -> tuple[Trainer, State]:
+def _describe_other_state(other: Config, devices: Mesh) -> tuple[Trainer, State]:
     """The trainer of the other run, and the shardings by which each device reads its share of the state."""
     experiment = other.experiment
-    if is_alike:
-        return trainer, trainer.abstract_state(initializer(experiment))
-
-    axes = experiment.execution.model_axes
-    mesh = make_mesh_for(experiment.workers, trainer.mesh, model_axes=axes)
+    mesh = make_mesh_for(experiment.workers, devices, model_axes=experiment.execution.model_axes)
     trainer = trainer_of(experiment, mesh=mesh)
     return trainer, split_further(trainer.abstract_state(initializer(experiment)), mesh)
+
+
+def _init_from_params(config: Config, trainer: Trainer, params: PyTree) -> State:
+    entries = list_entries(params)
+    arrays = {to_name(entry.path): x for entry, x in entries}
+    streams = {to_name(entry.path) for entry, _ in entries if is_kind(entry.variable, "RngState")}
+    return _init_from_arrays(config, trainer, arrays, streams)
 
 
 def _init_from_stored_model(
@@ -243,14 +247,13 @@ def _warn_of_lost_state(config: Config, stored: StoredRun, options: set[str]) ->
         )
 
 
-def _read_other(config: Config, stored: StoredRun, named: str | None, log: Log) -> Config:
+def _read_other_config(config: Config, stored: StoredRun, named: str | None, log: Log) -> Config:
     """The config of the other run."""
     # If both runs have the same code, the user has already chosen to run it, so no signature is needed.
-    same = config_diff.is_same_source(stored.source, config.source)
+    is_same_source = config_diff.is_same_source(stored.source, config.source)
+    own_path = str(config.path) if is_same_source else None
     try:
-        return read_recorded(
-            stored.folder, config=named or (str(config.path) if same else None), log=log
-        )
+        return read_recorded(stored.folder, config=named or own_path, log=log)
     except Refused as error:
         raise Refused(str(error).replace("--config", "--init-config")) from None
 
@@ -266,7 +269,7 @@ def _init_from_arrays(
     new = model_shapes(config.experiment)
     try:
         arrays = match_arrays(
-            new, _with_streams_of(new, stored, streams), ties=ties, model_name=str(config.path)
+            new, _match_random_streams(new, stored, streams), ties=ties, model_name=str(config.path)
         )
     except Refused as error:
         raise Refused(f"--init-from: the parameters do not fit: {error}") from None
@@ -278,8 +281,8 @@ def _init_from_arrays(
     return trainer.init(flatten(new).structure.merge(arrays))
 
 
-def _with_streams_of(
-    new: Any, stored: Mapping[Name, Any], old_streams: set[Name]
+def _match_random_streams(
+    new: PyTree, stored: Mapping[Name, Any], old_streams: set[Name]
 ) -> dict[Name, Any]:
     """The other run's arrays by name, with the NNX random streams that the new model has.
 
@@ -327,7 +330,7 @@ def split_further(state: State, mesh: Mesh) -> State:
         free = [i for i, n in enumerate(x.shape) if not spec[i] and n % mesh.shape[SPARE] == 0]
         if free:
             spec[max(free, key=lambda i: x.shape[i])] = SPARE
-        where = NamedSharding(mesh, PartitionSpec(*spec))
-        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=where)
+        sharding = NamedSharding(mesh, PartitionSpec(*spec))
+        return jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=sharding)
 
     return jax.tree.map(split, state)

@@ -12,7 +12,7 @@ from jaxdist.run.loop.history import make_ranking_extra
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.sites import shared_evaluation
 from jaxdist.run.state import saved_state
-from jaxdist.run.state.best_checkpoint import best_step
+from jaxdist.run.state.best_checkpoint import find_best_step
 from jaxdist.run.state.saved_state import BEST_STEP, STOPPED_EARLY
 from jaxdist.sites.exchange.protocol_config import make_config
 from jaxdist.sites.protocol.config import Position, ProtocolConfig
@@ -70,7 +70,7 @@ def read_position(run: PreparedRun, protocol: ProtocolConfig, folder: Path) -> P
     best = extra.get(BEST_STEP, 0)
     if extra and BEST_STEP not in extra and protocol.evaluate_every and run.experiment.keep.best:
         with contextlib.suppress(Refused):  # The site has chosen alone so far.
-            best = best_step(folder, make_ranking_extra(run.experiment)[saved_state.BEST])
+            best = find_best_step(folder, make_ranking_extra(run.experiment)[saved_state.BEST])
     return Position(
         taken,
         start,

@@ -14,7 +14,7 @@ from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.experiment import Experiment, better_of
 from jaxdist.run.loop.history import evaluation_record
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.state.best_checkpoint import evaluations_changed_at
+from jaxdist.run.state.best_checkpoint import find_last_evaluation_change
 from jaxdist.sites.protocol.evaluation import drop_irregular
 from jaxdist.sites.protocol.records import EvaluationResult, Report
 from jaxdist.sites.settings import Joint
@@ -67,7 +67,7 @@ class SharedEvaluation:
         self._joint = joint
         self._changed_at = 0
         if coordinator.is_first():
-            self._changed_at = evaluations_changed_at(StoredRun.read(context.folder))
+            self._changed_at = find_last_evaluation_change(StoredRun.read(context.folder))
         self._poolings: dict[str, Pooling] = {}
         self._layouts: dict[str, dict[str, Any]] = {}  # The shapes of the sums of each evaluation.
         self._warnings: set[str] = set()

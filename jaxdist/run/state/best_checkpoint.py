@@ -30,7 +30,7 @@ def read_best(stored: StoredRun) -> Best | None:
     if not ranking:
         return None
     try:
-        step = best_step(stored.folder)
+        step = find_best_step(stored.folder)
     except Refused:
         return None
     metrics = stored.read_extra(step).get(EVALUATION, {})
@@ -42,7 +42,7 @@ def apply_late_evaluation(
 ) -> dict[str, Any]:
     """Adds later evaluations of a checkpoint to its metrics. They replace those of changed evaluations."""
     late_metrics = stored.record.get(LATE_EVALUATION, {}).get(str(step), {})
-    if late_metrics and step <= evaluations_changed_at(stored):
+    if late_metrics and step <= find_last_evaluation_change(stored):
         outdated = stored.read_extra(step).get(EVALUATION, {})
         metrics = {name: x for name, x in metrics.items() if name not in outdated}
     return {**metrics, **late_metrics}
@@ -56,10 +56,10 @@ def resolve_step(folder: Path, step: int | Literal["best"] | None) -> int | None
         raise Refused(
             f"step={step!r}: expected a number, 'best', or None for the newest checkpoint"
         )
-    return best_step(folder)
+    return find_best_step(folder)
 
 
-def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
+def find_best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
     """The checkpoint that `Keep(best=...)` has kept; of equal ones the newest.
 
     Args:
@@ -71,35 +71,44 @@ def best_step(folder: Path, ranking: Sequence[str] = ("", "")) -> int:
     extras = read_extras(folder)
     if not extras:
         raise Refused(f"step='best', but {folder} has no checkpoints: expected the folder of a run")
-    if chosen := extras[max(extras)].get(BEST_STEP):
+
+    chosen = extras[max(extras)].get(BEST_STEP)
+    if chosen:
         if chosen not in extras or extras[chosen].get(BEST_STEP, chosen) != chosen:
             raise Refused(
                 f"the sites have chosen step {chosen} as the best, which {folder} has missed or not kept: "
                 "load it from the run of another site"
             )
         return chosen
+
     metric, better = next((x[BEST] for x in reversed(extras.values()) if BEST in x), ranking)
-    scores = comparable_scores(folder, extras, metric)
+    scores = find_comparable_scores(folder, extras, metric)
     if not scores:
         raise Refused(
             f"step='best', but no checkpoint in {folder} is ranked by a metric: write one of the steps "
             f"{[*extras]}, or train with keep=jd.checkpoint.Keep(best='valid/loss') or --best valid/loss"
         )
-    return max(scores, key=lambda step: (scores[step] * (1 if better == "higher" else -1), step))
+    sign = 1 if better == "higher" else -1
+    return max(scores, key=lambda step: (sign * scores[step], step))
 
 
-def evaluations_changed_at(stored: StoredRun) -> int:
+def find_last_evaluation_change(stored: StoredRun) -> int:
     """The step after which a run last resumed with other evaluations or data for them; 0 if it never has."""
     return max(_list_evaluation_changes(stored), default=0)
 
 
 def read_extras(folder: Path) -> dict[int, dict[str, Any]]:
     """What each checkpoint of a run holds besides its arrays."""
-    saves = folder / CHECKPOINTS
-    return {step: manifest.read_extra(saves / str(step)) for step in step_folders.steps(saves)}
+    checkpoints = folder / CHECKPOINTS
+    return {
+        step: manifest.read_extra(checkpoints / str(step))
+        for step in step_folders.steps(checkpoints)
+    }
 
 
-def comparable_scores(folder: Path, extras: Mapping[int, Any], metric: str) -> dict[int, float]:
+def find_comparable_scores(
+    folder: Path, extras: Mapping[int, Any], metric: str
+) -> dict[int, float]:
     """The result of `find_current_scores`, or all scores if no checkpoint has a current one yet."""
     if not metric:
         return {}
@@ -111,7 +120,7 @@ def find_current_scores(
     stored: StoredRun, extras: Mapping[int, Any], metric: str
 ) -> dict[int, float]:
     """The metric of each checkpoint that the run's present evaluations have measured."""
-    changed_at = evaluations_changed_at(stored)
+    changed_at = find_last_evaluation_change(stored)
     scores = {step: x for step, x in _get_scores(extras, metric).items() if step > changed_at}
     for step, metrics in stored.record.get(LATE_EVALUATION, {}).items():
         if int(step) in extras and metric in metrics:
@@ -124,14 +133,17 @@ def list_earlier_winners(
 ) -> set[int]:
     """The checkpoints that were the best by another metric, or by evaluations that have changed since."""
     changes = sorted(_list_evaluation_changes(stored))
+    # Checkpoints compete if they have the same metric, and the same number of changes before them.
+    current_contest = (len(changes), metric)
     contests: dict[tuple[int, str], list[tuple[float, int]]] = {}
     for step, extra in extras.items():
         name, better = extra.get(BEST, ("", ""))
         score = extra.get(EVALUATION, {}).get(name)
-        contest = bisect.bisect_left(changes, step), name
-        if score is not None and contest != (len(changes), metric):
-            contests.setdefault(contest, []).append((score if better == "higher" else -score, step))
-    return {max(entries)[1] for entries in contests.values()}
+        contest = (bisect.bisect_left(changes, step), name)
+        if score is not None and contest != current_contest:
+            signed_score = score if better == "higher" else -score
+            contests.setdefault(contest, []).append((signed_score, step))
+    return {step for _, step in map(max, contests.values())}
 
 
 def _get_scores(extras: Mapping[int, Any], metric: str) -> dict[int, float]:

@@ -23,10 +23,12 @@ from jaxdist.type_aliases import PyTree
 FROZEN = "frozen"
 MODEL = "model"
 # Keys of a checkpoint's `extra`: its metrics, and the name and the direction of `Keep.best`.
-EVALUATION, BEST = "evaluation", "best"
+EVALUATION = "evaluation"
+BEST = "best"
 # The same for what the sites of `jd.Joint` have decided: the best step, and the length of the training that
 # they have stopped early. Both are 0 until then.
-BEST_STEP, STOPPED_EARLY = "best_step", "stopped_early"
+BEST_STEP = "best_step"
+STOPPED_EARLY = "stopped_early"
 # After a change of roles at step N, model/until_N/ describes the checkpoints up to N, and has this file.
 MIGRATION = "migration.txt"
 
@@ -55,48 +57,64 @@ def write_frozen(context: RunContext, state: State) -> None:
     frozen = get_frozen_arrays(state)
     if not jax.tree.leaves(frozen):
         return
-    folder, step, first = context.folder, int(state.step), 0
-    if coordinator.is_first() and not step_folders.steps(folder / CHECKPOINTS):
+
+    step = int(state.step)
+    first_step = _prepare_frozen_folder(context.folder, step) if coordinator.is_first() else 0
+    first_step = coordinator.broadcast_json("frozen step", first_step)
+    with saving(context, FROZEN, asynchronously=False) as saver:
+        saver.save(first_step, frozen)
+
+
+def _prepare_frozen_folder(folder: Path, step: int) -> int:
+    """Clears away outdated frozen arrays, and returns the number under which to store those of a step."""
+    if not step_folders.steps(folder / CHECKPOINTS):
         # A start that has saved no step may have had other frozen arrays.
         for stale in step_folders.steps(folder / FROZEN):
             step_folders.discard(step_folders.resolve_root(folder / FROZEN) / str(stale))
-    if coordinator.is_first() and (migrated := [x for x in migrations(folder) if x <= step]):
-        first = migrated[-1] + 1
-        step_folders.set_aside(folder / FROZEN, after=step)  # They may be for other roles.
-    first = coordinator.broadcast_json("frozen step", first)
-    with saving(context, FROZEN, asynchronously=False) as saver:
-        saver.save(first, frozen)
+
+    earlier_migrations = [x for x in list_migrations(folder) if x <= step]
+    if not earlier_migrations:
+        return 0
+    step_folders.set_aside(folder / FROZEN, after=step)  # They may be for other roles.
+    return earlier_migrations[-1] + 1
 
 
-def frozen_step(folder: Path, step: int) -> int | None:
+def find_frozen_step(folder: Path, step: int) -> int | None:
     """The number under which the frozen arrays of a checkpoint are stored: the first step that has them."""
     return max((x for x in step_folders.steps(folder / FROZEN) if x <= step), default=None)
 
 
-def migrations(folder: Path) -> list[int]:
+def list_migrations(folder: Path) -> list[int]:
     """The steps after which arrays of a run have changed their role, in order."""
-    matches = ((x, re.fullmatch(r"until_(\d+)", x.name)) for x in paths.children(folder / MODEL))
-    return sorted(int(match[1]) for x, match in matches if match and paths.exists(x / MIGRATION))
+    steps = []
+    for child in paths.children(folder / MODEL):
+        match = re.fullmatch(r"until_(\d+)", child.name)
+        if match and paths.exists(child / MIGRATION):
+            steps.append(int(match[1]))
+    return sorted(steps)
 
 
-def model_folder(folder: Path, step: int | None) -> Path:
+def find_model_folder(folder: Path, step: int | None) -> Path:
     """The folder that says how a model follows from a checkpoint; None means the newest intact one."""
-    migrated = migrations(folder)
-    if migrated and step is None:
+    migrations = list_migrations(folder)
+    if migrations and step is None:
         step = step_folders.latest(folder / CHECKPOINTS)
-    later = [x for x in migrated if x >= (step or 0)]
-    return folder / MODEL / f"until_{later[0]}" if later else folder / MODEL
+    later_migrations = [x for x in migrations if x >= (step or 0)]
+    if later_migrations:
+        return folder / MODEL / f"until_{later_migrations[0]}"
+    return folder / MODEL
 
 
 def record_migration(folder: Path, step: int, lines: Sequence[str]) -> None:
     """Keeps the description of the checkpoints up to a step, which the next save would replace."""
-    source, target = model_folder(folder, step), folder / MODEL / f"until_{step}"
+    source = find_model_folder(folder, step)
+    target = folder / MODEL / f"until_{step}"
     paths.make(target)
     for file, is_folder in paths.entries(source).items():
         if source != target and not is_folder() and file.name != MIGRATION:
             paths.write(target / file.name, paths.read(file))
     paths.write(target / MIGRATION, "\n".join([*lines, ""]))  # This completes the folder.
-    for later in migrations(folder):
+    for later in list_migrations(folder):
         if later > step:  # The run has fallen back to an earlier checkpoint.
             paths.unlink(folder / MODEL / f"until_{later}" / MIGRATION)
 
@@ -127,13 +145,17 @@ def read(
     restored = checkpoint.read(folder / CHECKPOINTS, changing, step=step, heartbeat=heartbeat)
     if restored is None or not jax.tree.leaves(frozen):
         return restored
-    known = {str(place): x for place, x in enumerate(jax.tree.leaves(held()))}
+
+    held_arrays = {str(index): x for index, x in enumerate(jax.tree.leaves(held()))}
+    reader = (
+        partial(stored_chunks.read_unless_held, held_arrays) if held_arrays else orbax_arrays.read
+    )
     stored = read_arrays(
         folder / FROZEN,
         orbax_arrays.leaves_with_paths(frozen),
-        step=frozen_step(folder, restored.step),
+        step=find_frozen_step(folder, restored.step),
         heartbeat=heartbeat,
-        reader=partial(stored_chunks.read_unless_held, known) if known else orbax_arrays.read,
+        reader=reader,
     )
     if stored is None:
         raise Refused(f"{folder / FROZEN} is gone, which holds the frozen parameters of this run")
