@@ -92,7 +92,7 @@ from .run.callback import Callback as Callback
 from .run.early_stopping import early_stopping as early_stopping
 from .run.entry.train import train as train
 from .run.experiment import Experiment as Experiment
-from .run.export.exported_model import load_model as load_model
+from .run.export.loading import load_model as load_model
 from .run.plateau import Plateau as Plateau
 from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.replay import replay as replay

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
+from jaxdist.run.export import loading, model_files, portable_programs
 from jaxdist.storage import loaded_models, paths, privacy_statement, privacy_status
 from jaxdist.storage.metric_records import format_metric
 from jaxdist.utils.result_warnings import warn
@@ -88,7 +89,7 @@ def run(
     _check_target(to, serving, int8=int8)
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
-    from jaxdist.run.export import exported_model, model_folder
+    from jaxdist.run.export import model_folder
     from jaxdist.run.record.run_folder import read_record
     from jaxdist.run.state.best_checkpoint import resolve_step
     from jaxdist.storage.run_files import FIELDS
@@ -104,7 +105,7 @@ def run(
     _check_base(record, to)
     if not overwrite:
         _check_not_initial_model(record, to)
-    if config is None and not int8 and (worker is not None or exported_model.is_in(folder)):
+    if config is None and not int8 and (worker is not None or model_files.has_model(folder)):
         steps = record["steps"]
         _export(_load(folder, to, serving, step=step, worker=worker), to, serving, steps=steps)
         return
@@ -221,27 +222,27 @@ def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Servi
 def _load(folder: Path, to: Path, serving: Serving, *, step: Any, worker: str | None) -> "Model":
     """The model of a run. A language model is unpacked onto the disk of the export, and not into memory."""
     from jaxdist.models import pretrained
-    from jaxdist.run.export import exported_model, unpacking
+    from jaxdist.run.export import unpacking
 
     about = {}
-    with contextlib.suppress(FileNotFoundError, ValueError):  # `stored_model` explains these
-        about = exported_model.read_about(folder / exported_model.FOLDER)
+    with contextlib.suppress(FileNotFoundError, ValueError):  # `read_model` explains these
+        about = model_files.read_about(folder / model_files.FOLDER)
     if about:
         _is_served(about["metadata"], about["parameters"], to, serving)
     if not pretrained.is_described(about.get("metadata", {})):
-        return exported_model.stored_model(folder, step, worker)
+        return loading.read_model(folder, step, worker)
     if worker is not None or to.suffix == PROGRAM:
         printing.row(
             "memory",
             f"{PROGRAM if worker is None else '--worker'} holds the whole model at least twice",
         )
-        return exported_model.stored_model(folder, step, worker)
+        return loading.read_model(folder, step, worker)
     scratch = None if paths.is_remote(to) else next(x for x in (to, *to.parents) if x.is_dir())
     with paths.explain_os_errors(
         scratch or Path(tempfile.gettempdir()), "a temporary copy of the model"
     ):
         without = "base" if serving.adapter else ""
-        return unpacking.unpacked_model(folder, step, scratch=scratch, without=without)
+        return unpacking.unpack_model(folder, step, scratch=scratch, without=without)
 
 
 def _export_by_config(
@@ -257,7 +258,7 @@ def _export_by_config(
     saved = restored.restore(folder, config=config, step=step, log=print)
     made, readout = saved.experiment, saved.trainer.programs.readout(saved.state)
     axes = saved.trainer.spec.axes.names
-    model = stablehlo_export.model_of(
+    model = stablehlo_export.make_model(
         made.task, readout, step=saved.step, method=made.algorithm.name, axes=axes
     )
     model = dataclasses.replace(model, privacy=privacy_status.read_statement(folder))
@@ -266,7 +267,7 @@ def _export_by_config(
         return
     params = int8_weights.to_int8(readout)
     if to.suffix == WEIGHTS:
-        values, scales = int8_weights.split(params)
+        values, scales = int8_weights.split_scales(params)
         with_scales = {f"{name}.scale": x for name, x in named(scales).items()}
         size = write_weights(to, {**named(values), **with_scales}, _about(model))
     else:
@@ -341,9 +342,9 @@ def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
 
 
 def _for_load_model(model: "Model", to: Path, *, is_served: bool) -> int:
-    from jaxdist.run.export import exported_model, model_folder
+    from jaxdist.run.export import model_folder
 
-    if not exported_model.is_readable(model.program):
+    if not portable_programs.is_readable(model.program):
         printing.row(
             "cannot predict", "this JAX cannot read its program; repeat jaxdist train to renew it"
         )
@@ -395,11 +396,11 @@ def named(params: Any) -> "dict[str, np.ndarray]":
     import jax
     import numpy as np
 
-    from jaxdist.run.export.exported_model import names_of, without_keys
+    from jaxdist.run.export.parameter_names import flatten_without_keys, list_names
 
     leaves, places = {}, {}
-    flat = without_keys(params)
-    for (path, x), parts in zip(flat, names_of(flat), strict=True):
+    flat = flatten_without_keys(params)
+    for (path, x), parts in zip(flat, list_names(flat), strict=True):
         name = "/".join(map(str, parts)) or "params"
         place = f"params{jax.tree_util.keystr(path)}"
         if name in leaves:

@@ -16,7 +16,7 @@ from jaxdist.plan.costs import lay_out
 from jaxdist.plan.job import Contents, Job, job
 from jaxdist.run import batch_loading
 from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
-from jaxdist.run.export.export_memory import export_bytes
+from jaxdist.run.export.export_memory import predict_export_bytes
 from jaxdist.run.metrics.throughput import examples_in
 from jaxdist.run.predict_scaling import Scaling
 from jaxdist.worker.shapes import size_bytes
@@ -135,7 +135,7 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         examples_bytes=size_bytes(stream.examples) if isinstance(stream, Stream) else 0,
         resident=experiment.resident,
         gradient_bytes=gradient_bytes,
-        export_bytes=export_bytes(shapes.trainer, state, experiment.task.metadata),
+        export_bytes=predict_export_bytes(shapes.trainer, state, experiment.task.metadata),
         frozen_bytes=frozen_bytes,
         can_split_batch=examples_in(shapes.trainer, shapes.batch) > shares,
     )

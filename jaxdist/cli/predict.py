@@ -90,7 +90,7 @@ def results(
     if not 0 < threshold < 1:
         raise Refused(f"--threshold {threshold:g}: expected a probability; write --threshold 0.3")
     from jaxdist import tasks
-    from jaxdist.run.export.exported_model import load_model
+    from jaxdist.run.export.loading import load_model
 
     def progress(done: int, count: int) -> None:
         if done % 1024 == 0:

@@ -13,7 +13,7 @@ from jaxdist.execution.program import param_shardings, with_shardings
 from jaxdist.execution.sharding.sharded_init import TracedParams, existing_arrays
 from jaxdist.execution.sharding.state_sharding import parameter_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.run.export.export_memory import export_bytes
+from jaxdist.run.export.export_memory import predict_export_bytes
 from jaxdist.utils import error_texts
 from jaxdist.utils.text_tables import format_bytes
 from jaxdist.worker.shapes import size_bytes
@@ -82,7 +82,7 @@ def announcement(
     readout = sum(
         map(shard_bytes, jax.tree.leaves(frozen.split_frozen(with_shardings(model, where))[0]))
     )
-    export = export_bytes(trainer, state, metadata)
+    export = predict_export_bytes(trainer, state, metadata)
     largest_save = max(saved, total - saved) / jax.process_count()
     return (
         f"memory besides gradients and activations: {format_bytes(held)} on each device, and "

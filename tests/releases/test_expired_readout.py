@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import jaxdist as jd
-from jaxdist.run.export.expired_readout import renewed
+from jaxdist.run.export.expired_readout import renew_program
 
 ARRAYS = np.float32([[1, 2], [3, 6]]), np.int32(7), np.uint32([0, 5])
 
@@ -20,11 +20,11 @@ def test_a_renewed_readout_gives_the_same_arrays(platforms, monkeypatch):
     stored = bytes(jax.export.export(readout, platforms=platforms)(*ARRAYS).serialize())
     with monkeypatch.context() as later_jax:
         later_jax.delattr(jax.export, "deserialize")
-        program = renewed(stored, ARRAYS)
+        program = renew_program(stored, ARRAYS)
     assert program is not stored
     results = jax.export.deserialize(bytearray(program)).call(*ARRAYS)
     assert [x.tolist() for x in results] == [[2, 4], [0, 5], [False, True]]
-    assert renewed(stored[:100], ARRAYS) == stored[:100]
+    assert renew_program(stored[:100], ARRAYS) == stored[:100]
 
 
 @pytest.mark.medium

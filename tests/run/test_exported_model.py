@@ -16,7 +16,7 @@ from flax import linen as nn
 import jaxdist as jd
 from jaxdist.checkpoint import migrations, orbax_arrays
 from jaxdist.cli import main
-from jaxdist.run.export import exported_model, model_folder, stablehlo_export
+from jaxdist.run.export import exported_model, model_files, model_folder, stablehlo_export
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.state import saved_state
 from jaxdist.storage import manifest
@@ -169,7 +169,7 @@ def test_parameters_of_any_type_come_back_from_an_exported_folder(tmp_path, dtyp
 def test_parameters_open_without_a_program_that_a_later_jax_may_not_read(finished, tmp_path):
     copy = tmp_path / "run"
     shutil.copytree(finished.folder, copy)
-    for program in (copy / exported_model.FOLDER).glob("*.stablehlo"):
+    for program in (copy / model_files.FOLDER).glob("*.stablehlo"):
         program.write_bytes(b"of a JAX that nobody has any more")
     jax.tree.map(np.testing.assert_array_equal, jd.load_model(copy).params, finished.params)
 
@@ -184,7 +184,7 @@ def test_parameters_that_need_a_program_have_one(tmp_path, standard_promotion):
         ).params["params"]
         for name, method in (("plain", plain), ("other", other))
     )
-    assert (tmp_path / "other" / exported_model.FOLDER / exported_model.READOUT).exists()
+    assert (tmp_path / "other" / model_files.FOLDER / model_files.READOUT).exists()
     jax.tree.map(
         lambda x, y: np.testing.assert_allclose(np.tanh(x), y, rtol=1e-6), of_plain, of_other
     )
@@ -209,7 +209,7 @@ def test_a_run_that_resumes_has_the_model_of_its_last_start(finished, tmp_path, 
     expected = jd.load_model(finished.folder).predict(ROWS)
     np.testing.assert_allclose(model.predict(ROWS), expected, rtol=1e-4, atol=1e-4)
     np.testing.assert_array_equal(again(predict=lambda _, x: x[:, 0]).predict(ROWS), ROWS[:, 0])
-    files = {file.name for file in (copy / exported_model.FOLDER).iterdir()}
+    files = {file.name for file in (copy / model_files.FOLDER).iterdir()}
     assert files == {"model.json", "predict.stablehlo", "new_predict.stablehlo"}
 
 
@@ -310,7 +310,7 @@ VIT: Any = jd.models.ViT(8, 1, heads=1, width=4, classes=3, class_token=True)
 def test_a_model_predicts_for_any_number_of_examples(make, standard_promotion):
     task = make()
     params = task.init(jax.random.key(0))
-    model = stablehlo_export.model_of(task, params, step=1, method="all_reduce")
+    model = stablehlo_export.make_model(task, params, step=1, method="all_reduce")
     draw = np.random.default_rng(0)
     inputs = jax.tree.map(
         lambda x: draw.uniform(0, 3, (3, *x.shape[1:])).astype(x.dtype), task.example
@@ -345,7 +345,7 @@ def test_a_prediction_is_that_of_the_inputs_at_the_call(finished):
 def test_a_program_that_this_jax_cannot_read_is_rejected_by_name(finished, tmp_path):
     copy = tmp_path / "run"
     shutil.copytree(finished.folder, copy)
-    program = copy / exported_model.FOLDER / exported_model.PREDICT
+    program = copy / model_files.FOLDER / model_files.PREDICT
     program.write_bytes(program.read_bytes().replace(b"ML\xefR", b"ML\xefS"))
     with pytest.raises(jd.Refused, match=r"pip install -U jax"):
         jd.load_model(copy).predict(ROWS)

@@ -1,4 +1,4 @@
-"""Parameters as 8-bit integers with scales, for `jaxdist export --int8`."""
+"""Stores parameters as 8-bit integers with scales, for `jaxdist export --int8`."""
 
 from typing import Any, NamedTuple
 
@@ -37,43 +37,42 @@ def to_int8(params: PyTree) -> PyTree:
     >>> narrow["kernel"].values.tolist(), narrow["bias"].tolist()
     ([[127, -100], [50, 127]], [1.0, 1.0])
     """
-
-    def leaf(x: jax.Array) -> Any:
-        if x.ndim < 2 or not jnp.issubdtype(x.dtype, jnp.floating) or not jnp.isfinite(x).all():
-            return x
-        wide = x.astype(jnp.float32)
-        largest = jnp.abs(wide).max(tuple(range(x.ndim - 1)), keepdims=True, initial=0)
-        scales = jnp.where(largest == 0, 1, largest / LEVELS)
-        return Int8(jnp.rint(wide / scales).astype(jnp.int8), scales, x.dtype)
-
     if not isinstance(params, SplitModel):
-        return jax.tree.map(leaf, params)
-    is_weight = [
-        x.role != Role.MUTABLE if x.module is None else x.is_param for x in params.layout.entries
-    ]
-    pairs = zip(params.arrays, is_weight, strict=True)
-    return params.layout.build([leaf(x) if weight else x for x, weight in pairs])
+        return jax.tree.map(_quantize, params)
+
+    arrays = []
+    for x, entry in zip(params.arrays, params.layout.entries, strict=True):
+        is_weight = entry.role != Role.MUTABLE if entry.module is None else entry.is_param
+        arrays.append(_quantize(x) if is_weight else x)
+    return params.layout.build(arrays)
+
+
+def _quantize(x: jax.Array) -> jax.Array | Int8:
+    if x.ndim < 2 or not jnp.issubdtype(x.dtype, jnp.floating) or not jnp.isfinite(x).all():
+        return x
+    wide = x.astype(jnp.float32)
+    largest = jnp.abs(wide).max(tuple(range(x.ndim - 1)), keepdims=True, initial=0)
+    scales = jnp.where(largest == 0, 1, largest / LEVELS)
+    return Int8(jnp.rint(wide / scales).astype(jnp.int8), scales, x.dtype)
 
 
 def from_int8(params: PyTree) -> PyTree:
     """Dequantizes every `Int8` leaf to its original dtype."""
-
-    def leaf(x: Any) -> Any:
-        return (
-            (x.values.astype(jnp.float32) * x.scales).astype(x.dtype) if isinstance(x, Int8) else x
-        )
-
-    return jax.tree.map(leaf, params, is_leaf=lambda x: isinstance(x, Int8))
+    return jax.tree.map(_dequantize, params, is_leaf=_is_int8)
 
 
-def split(params: PyTree) -> tuple[PyTree, PyTree]:
+def _dequantize(x: jax.Array | Int8) -> jax.Array:
+    if not isinstance(x, Int8):
+        return x
+    return (x.values.astype(jnp.float32) * x.scales).astype(x.dtype)
+
+
+def split_scales(params: PyTree) -> tuple[PyTree, PyTree]:
     """Splits quantized parameters into a tree of values and a tree of scales (None if unquantized)."""
+    values = jax.tree.map(lambda x: x.values if _is_int8(x) else x, params, is_leaf=_is_int8)
+    scales = jax.tree.map(lambda x: x.scales if _is_int8(x) else None, params, is_leaf=_is_int8)
+    return values, scales
 
-    def of(name: str, otherwise: Any) -> PyTree:
-        return jax.tree.map(
-            lambda x: getattr(x, name) if isinstance(x, Int8) else otherwise(x),
-            params,
-            is_leaf=lambda x: isinstance(x, Int8),
-        )
 
-    return of("values", lambda x: x), of("scales", lambda x: None)
+def _is_int8(x: object) -> bool:
+    return isinstance(x, Int8)

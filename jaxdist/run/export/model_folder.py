@@ -7,22 +7,16 @@ from pathlib import Path
 
 from jaxdist.adapter.leaves import format_path
 from jaxdist.errors import Refused
-from jaxdist.run.export.exported_model import (
-    ABOUT,
-    PARAMS,
-    PREDICT,
-    SERVED_PARAMS,
-    Model,
-    read_about,
-)
+from jaxdist.run.export.exported_model import Model
+from jaxdist.run.export.model_files import ABOUT, PARAMS, PREDICT, SERVED_PARAMS, read_about
 from jaxdist.storage import paths, privacy_statement, tensor_writing, transfers
 
-PREFIXES = "", "new_"
+NEW_PREFIX = "new_"
 
 
 def check_folder(folder: Path) -> None:
     """Rejects a folder in which an export would replace a file that is not from an earlier export."""
-    if _prefix_in(folder) is not None:
+    if _read_prefix(folder) is not None:
         return
     weights = [name for name in (PARAMS, SERVED_PARAMS) if _is_exported(folder / name)]
     unfinished = [*weights, PREDICT] if weights else []
@@ -52,7 +46,10 @@ def write_model(folder: Path, model: Model, *, is_served: bool = False) -> int:
     """
     check_dtypes(model)
     # The files of an earlier model stay until model.json names the new ones.
-    prefix = PREFIXES[is_served and _prefix_in(folder) == ""]
+    prefix = NEW_PREFIX if is_served and _read_prefix(folder) == "" else ""
+    params_file = prefix + (SERVED_PARAMS if is_served else PARAMS)
+    predict_file = prefix + PREDICT
+
     about = {
         "step": model.step,
         "method": model.method,
@@ -63,33 +60,43 @@ def write_model(folder: Path, model: Model, *, is_served: bool = False) -> int:
     }
     if model.privacy:
         about["privacy"] = model.privacy
-    text = json.dumps(about | ({"served": True, "prefix": prefix} if is_served else {}))
-    params, predict = prefix + (SERVED_PARAMS if is_served else PARAMS), prefix + PREDICT
+    if is_served:
+        about["served"] = True
+        about["prefix"] = prefix
+    text = json.dumps(about)
+
     tensors = {str(i): tensor_writing.wrap_array(x) for i, x in enumerate(model.data)}
     with (
         paths.explain_os_errors(folder.parent, folder.name),
         privacy_statement.replace_statement(folder / privacy_statement.FILE, model.privacy),
     ):
         paths.make(folder)
-        with transfers.replacing(folder / params) as file:
+        with transfers.replacing(folder / params_file) as file:
             size = tensor_writing.write(file, tensors)
-        paths.write(folder / predict, model.program)
+        paths.write(folder / predict_file, model.program)
         paths.write(folder / ABOUT, text)
-        remove_model(folder, but=(ABOUT, params, predict))
+        remove_model(folder, but=(ABOUT, params_file, predict_file))
     return size + len(model.program) + len(text)
 
 
 def remove_model(folder: Path, *, but: tuple[str, ...] = ()) -> None:
     """Removes the files of an earlier export, from which `jd.load_model` would read an outdated model."""
-    if _prefix_in(folder) is None:
+    if _read_prefix(folder) is None:
         return
     present = {file.name for file in paths.children(folder)}
-    for name in (ABOUT, PARAMS, *(x + y for x in PREFIXES for y in (SERVED_PARAMS, PREDICT))):
+    for name in (
+        ABOUT,
+        PARAMS,
+        SERVED_PARAMS,
+        PREDICT,
+        NEW_PREFIX + SERVED_PARAMS,
+        NEW_PREFIX + PREDICT,
+    ):
         if name in present and name not in but:
             paths.unlink(folder / name)
 
 
-def _prefix_in(folder: Path) -> str | None:
+def _read_prefix(folder: Path) -> str | None:
     """The prefix of the files of the export in a folder; None if it has no export."""
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
         about = read_about(folder)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import jax
@@ -27,21 +27,19 @@ from jaxdist.jaxprs import jaxpr_as_fun
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.processes.global_arrays import host_device
 from jaxdist.run.export import readout_ir
-from jaxdist.run.export.exported_model import (
+from jaxdist.run.export.exported_model import Model
+from jaxdist.run.export.model_files import (
     ABOUT,
+    CLIENT_READOUT,
     FOLDER,
-    OF_CLIENT,
     PREDICT,
     READOUT,
-    Model,
-    is_readable,
-    names_of,
-    portable,
-    program_in,
+    locate_file,
     read_about,
-    shape_of,
-    without_keys,
 )
+from jaxdist.run.export.parameter_names import flatten_without_keys, list_names
+from jaxdist.run.export.portable_programs import is_readable, make_shape, serialize_function
+from jaxdist.run.export.stored_readout import Signature, StoredReadout
 from jaxdist.storage import manifest, paths
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Log, PyTree
@@ -50,6 +48,18 @@ from jaxdist.utils.keys import is_key, wrapped_like
 # The folders to which each trainer's model has been written. Each start of a run has its own trainer, which
 # the runs of a sweep may share.
 _WRITTEN: WeakKeyDictionary[Trainer, set[Path]] = WeakKeyDictionary()
+
+
+class _Readout(NamedTuple):
+    """A serialized function from a state to a model, and the arrays of the state that it reads."""
+
+    function: StoredReadout
+    arrays: Signature
+
+    @property
+    def operations(self) -> dict[str, Any] | None:
+        """The function as model.json holds it; None if it needs a file of its own."""
+        return None if isinstance(self.function, bytes) else self.function
 
 
 def write_programs(
@@ -70,40 +80,48 @@ def write_programs(
     written = _WRITTEN.setdefault(trainer, set())
     if folder in written:
         return False
+
     params = jax.eval_shape(trainer.programs.readout, state)
+    client_readout = None
     try:
-        readout, arrays = _from_state(trainer, params, _readout)
-        of_client = _from_state(trainer, params, _of_client, 2) if task.untrained.personal else None
+        readout = _serialize_readout(trainer, params, _read_out)
+        if task.untrained.personal:
+            client_readout = _serialize_readout(trainer, params, _read_client, index_count=2)
     except Exception as error:  # A readout may call the host.
         log(
             f"the readout cannot be stored ({type(error).__name__}), so an export will need --config"
         )
         written.add(folder)
         return False
+
     about = {
         "method": trainer.algorithm.name,
         "metadata": dict(task.metadata),
         "read": [*task.read],
-        "parameters": names_of(without_keys(params)),
+        "parameters": list_names(flatten_without_keys(params)),
         "ties": list_ties(params),
-        "arrays": arrays,
+        "arrays": readout.arrays,
         "format": manifest.FORMAT,
-        "readout": None if isinstance(readout, bytes) else readout,
+        "readout": readout.operations,
     }
-    programs = {PREDICT: _predict(task, params, trainer.spec.axes.names), READOUT: readout}
-    if of_client is not None:
-        programs[OF_CLIENT], arrays = of_client
-        bank, steps = trainer.algorithm.bank, programs[OF_CLIENT]
+    functions = {
+        PREDICT: _serialize_predict(task, params, trainer.spec.axes.names),
+        READOUT: readout.function,
+    }
+    if client_readout is not None:
+        functions[CLIENT_READOUT] = client_readout.function
+        bank = trainer.algorithm.bank
         about["first"] = trainer.spec.first
         about["clients"] = {
             "count": bank.clients if bank else trainer.workers,
             "workers": trainer.workers,
-            "arrays": arrays,
-            "readout": None if isinstance(steps, bytes) else steps,
+            "arrays": client_readout.arrays,
+            "readout": client_readout.operations,
         }
-    programs = {name: x for name, x in programs.items() if isinstance(x, bytes)}
+
+    programs = {name: x for name, x in functions.items() if isinstance(x, bytes)}
     with paths.explain_os_errors(folder, FOLDER):
-        is_new = _replace(folder / FOLDER, about, programs)
+        is_new = _write_if_changed(folder / FOLDER, about, programs)
     written.add(folder)
     return is_new
 
@@ -113,22 +131,25 @@ def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     if not paths.exists(folder / FOLDER / ABOUT):
         return False
     about = read_about(folder / FOLDER)
-    names = [PREDICT] if about.get("readout") else [PREDICT, READOUT]
-    names += [OF_CLIENT] if "clients" in about and not about["clients"]["readout"] else []
-    if all(is_readable(paths.read(program_in(folder / FOLDER, x, about))) for x in names):
+    names = [PREDICT]
+    if not about.get("readout"):
+        names.append(READOUT)
+    if "clients" in about and not about["clients"]["readout"]:
+        names.append(CLIENT_READOUT)
+    if all(is_readable(paths.read(locate_file(folder / FOLDER, x, about))) for x in names):
         return False
     return write_programs(folder, task, trainer, state)
 
 
-def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> bool:
+def _write_if_changed(target: Path, about: dict[str, Any], programs: Mapping[str, bytes]) -> bool:
     """Writes a model if it has changed, so that either the old or the new one can always be loaded."""
     prefix = ""
     if paths.exists(target / ABOUT):
         old = read_about(target)
         prefix = old.get("prefix", "")
-        same = old == json.loads(json.dumps({**about, "prefix": prefix}))
-        if same and all(
-            paths.read(program_in(target, name, old)) == content
+        has_same_description = old == json.loads(json.dumps({**about, "prefix": prefix}))
+        if has_same_description and all(
+            paths.read(locate_file(target, name, old)) == content
             for name, content in programs.items()
         ):
             return False
@@ -136,16 +157,18 @@ def _replace(target: Path, about: dict[str, Any], programs: Mapping[str, bytes])
     about["prefix"] = prefix
     paths.make(target)
     for name, content in programs.items():
-        paths.write(program_in(target, name, about), content)
+        paths.write(locate_file(target, name, about), content)
     paths.write(target / ABOUT, json.dumps(about))
     return True
 
 
-def _readout(spec: StepSpec, mesh: Mesh, state: State) -> PyTree:
+def _read_out(spec: StepSpec, mesh: Mesh, state: State) -> PyTree:
     return program.build(spec, mesh).readout(state)
 
 
-def _of_client(spec: StepSpec, mesh: Mesh, state: State, row: jax.Array, slot: jax.Array) -> PyTree:
+def _read_client(
+    spec: StepSpec, mesh: Mesh, state: State, row: jax.Array, slot: jax.Array
+) -> PyTree:
     """The model of a worker, with the personal parameters of one of its clients."""
     if spec.algorithm.bank is not None:
         state = with_one_client(state, slot)
@@ -153,62 +176,61 @@ def _of_client(spec: StepSpec, mesh: Mesh, state: State, row: jax.Array, slot: j
     return jax.tree.map(lambda x: pick(x, row), program.build(spec, mesh).evaluated_at(state))
 
 
-def _from_state(
-    trainer: Trainer, params: PyTree, read: Callable[..., PyTree], indices: int = 0
-) -> tuple[bytes | dict[str, Any], list[Any]]:
+def _serialize_readout(
+    trainer: Trainer, params: PyTree, read: Callable[..., PyTree], *, index_count: int = 0
+) -> _Readout:
     """Serializes a function from a state to a model, as `readout_ir` or StableHLO, with the arrays it reads.
 
     Args:
       params: the shapes of the model.
       read: `read(spec, mesh, state, *indices)` returns a model.
-      indices: the number of int32 scalars that `read` takes. The serialized function takes them after the
-        arrays.
+      index_count: the number of int32 scalars that `read` takes. The serialized function takes them after
+        the arrays.
     """
     mesh = default_mesh(trainer.workers, [host_device()])
     # The sharding names axes that this mesh lacks.
     execution = trainer.spec.execution._replace(sharding=None)
     spec = trainer.spec._replace(alone=trainer.workers == 1, execution=execution)
-    state = jax.tree.map(shape_of, program.abstract_state(spec, mesh, params, ()))
+    state = jax.tree.map(make_shape, program.abstract_state(spec, mesh, params, ()))
     leaves, structure = jax.tree.flatten(state)
 
-    def model(data: list[jax.Array], *given: jax.Array) -> list[jax.Array]:
-        made = jax.tree.unflatten(structure, map(wrapped_like, leaves, data))
-        return [*(x for _, x in without_keys(read(spec, mesh, made, *given))), *given]
+    def model(data: list[jax.Array], *indices: jax.Array) -> list[jax.Array]:
+        whole_state = jax.tree.unflatten(structure, map(wrapped_like, leaves, data))
+        flat = flatten_without_keys(read(spec, mesh, whole_state, *indices))
+        # The indices are also results, so that the program keeps them as arguments if it does not need them.
+        return [*(x for _, x in flat), *indices]
 
     data = [jax.eval_shape(jax.random.key_data, x) if is_key(x) else x for x in leaves]
-    # The indices are also results, so that the program keeps them as arguments if it does not need them.
-    given = [jax.ShapeDtypeStruct((), jnp.int32)] * indices
-    closed = jax.make_jaxpr(model)(data, *given)
-    closed, used = remove_dead_code(closed)
+    indices = [jax.ShapeDtypeStruct((), jnp.int32)] * index_count
+    jaxpr, is_read = remove_dead_code(jax.make_jaxpr(model)(data, *indices))
     signature = orbax_arrays.describe_leaves(orbax_arrays.leaves_with_paths(state))
-    made = readout_ir.to_operations(closed)
-    if made is None:
-        made = portable(jaxpr_as_fun(closed), *compress(data + given, used))
-    return made, [*compress(signature, used)]
+
+    function = readout_ir.to_operations(jaxpr)
+    if function is None:
+        function = serialize_function(jaxpr_as_fun(jaxpr), *compress(data + indices, is_read))
+    return _Readout(function, list(compress(signature, is_read)))
 
 
-def model_of(
+def make_model(
     task: Task, params: PyTree, *, step: int, method: str, axes: tuple[str, ...] = ()
 ) -> Model:
     """Builds the `Model` of a restored run.
 
     `axes` are the mesh axes over which a worker is sharded.
     """
-    flat = without_keys(params)
-    names = names_of(flat)
-    data = [x for _, x in flat]
+    flat = flatten_without_keys(params)
     return Model(
-        step,
-        method,
-        dict(task.metadata),
-        names,
-        data,
-        _predict(task, params, axes),
+        step=step,
+        method=method,
+        metadata=dict(task.metadata),
+        names=list_names(flat),
+        data=[x for _, x in flat],
+        program=_serialize_predict(task, params, axes),
         ties=list_ties(params),
     )
 
 
-def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
+def _serialize_predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
     """Serializes `Task.predict`.
 
     The result is empty if the task lacks it or it cannot be exported.
@@ -220,39 +242,39 @@ def _predict(task: Task, params: PyTree, axes: tuple[str, ...]) -> bytes:
     predict = on_split_model(task.predict, WorkerAxes(axes))
 
     def model(data: list[jax.Array], inputs: PyTree) -> PyTree:
-        given = iter(data)
-        whole = [
-            make_key(x, 0) if is_key(y) else wrapped_like(x, next(given))
-            for x, y in zip(leaves, stored, strict=True)
+        remaining = iter(data)
+        arrays = [
+            make_key(leaf, 0) if is_key(unwrapped) else wrapped_like(leaf, next(remaining))
+            for leaf, unwrapped in zip(leaves, stored, strict=True)
         ]
-        return predict(jax.tree.unflatten(structure, whole), inputs)
+        return predict(jax.tree.unflatten(structure, arrays), inputs)
 
-    data = [shape_of(x) for x in stored if not is_key(x)]
+    data = [make_shape(x) for x in stored if not is_key(x)]
     try:
         return export_polymorphic(model, task.example, data)
     except Exception:  # It may call the host, or need a GPU.
         return b""
 
 
-def export_polymorphic(model: Callable[..., PyTree], example: PyTree, *given: PyTree) -> bytes:
-    """Exports `model(*given, inputs)` as a program for inputs with any number of examples.
+def export_polymorphic(model: Callable[..., PyTree], example: PyTree, *shapes: PyTree) -> bytes:
+    """Exports `model(*shapes, inputs)` as a program for inputs with any number of examples.
 
     Args:
       model: its output for an example depends on this example alone.
       example: inputs, leaves `[examples, ...]`, or their shapes.
-      *given: shapes of the arguments before the inputs.
+      *shapes: shapes of the arguments before the inputs.
     """
 
     def one_by_one(*args: PyTree) -> PyTree:
-        def of_one(x: PyTree) -> PyTree:
-            made = model(*args[:-1], jax.tree.map(lambda x: x[None], x))
-            return jax.tree.map(lambda y: jnp.squeeze(y, 0), made)
+        def predict_example(row: PyTree) -> PyTree:
+            outputs = model(*args[:-1], jax.tree.map(lambda x: x[None], row))
+            return jax.tree.map(lambda y: jnp.squeeze(y, 0), outputs)
 
-        return jax.vmap(of_one)(args[-1])
+        return jax.vmap(predict_example)(args[-1])
 
     (batch,) = jax.export.symbolic_shape("batch")
     inputs = jax.tree.map(lambda x: jax.ShapeDtypeStruct((batch, *x.shape[1:]), x.dtype), example)
     try:
-        return portable(model, *given, inputs)
+        return serialize_function(model, *shapes, inputs)
     except Exception:  # It may have to know how many examples there are, as for `len(x)`.
-        return portable(one_by_one, *given, inputs)
+        return serialize_function(one_by_one, *shapes, inputs)

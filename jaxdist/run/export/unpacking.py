@@ -17,15 +17,14 @@ import numpy as np
 from jaxdist.checkpoint import stored_chunks
 from jaxdist.errors import Refused
 from jaxdist.processes.global_arrays import host_device
-from jaxdist.run.export import exported_model
-from jaxdist.run.export.exported_model import ONCE, Model
+from jaxdist.run.export import loading, model_files, stored_readout
+from jaxdist.run.export.exported_model import Model
+from jaxdist.run.export.stored_readout import FROZEN_PREFIX, Signature, StoredReadout
 from jaxdist.run.state import saved_state
 from jaxdist.storage import mapped_arrays
 
 
-def unpacked_model(
-    root: Path, step: int | None, *, scratch: Path | None, without: str = ""
-) -> Model:
+def unpack_model(root: Path, step: int | None, *, scratch: Path | None, without: str = "") -> Model:
     """Like `jd.load_model` of a run, with large arrays in memory-mapped files.
 
     Args:
@@ -34,26 +33,40 @@ def unpacked_model(
       scratch: a folder on the disk that gets the files. None means the system's temporary folder.
       without: the name of a frozen parameter subtree that is neither read nor returned.
     """
-    names = exported_model.read_about(saved_state.find_model_folder(root, step))["parameters"]
+    names = model_files.read_about(saved_state.find_model_folder(root, step))["parameters"]
     kept = [i for i, name in enumerate(names) if name[:1] != [without]]
+    skipped_prefix = f"{FROZEN_PREFIX}[{without!r}]"
 
-    def read(root: Path, wanted: list[Any], readout: Any, step: Any, form: int) -> Any:
-        needed = [x for x in wanted if not x[0].startswith(f"{ONCE}[{without!r}]")]
-        arrays, at = exported_model.read_state(root, needed, step, form, partial(_unpack, scratch))
+    def read_params(
+        root: Path,
+        wanted: Signature,
+        readout: StoredReadout,
+        step: int | None,
+        checkpoint_format: int,
+    ) -> tuple[list[Any], int]:
+        needed = [entry for entry in wanted if not entry[0].startswith(skipped_prefix)]
+        reader = partial(_unpack_arrays, scratch)
+        arrays, saved_step = stored_readout.read_state(
+            root, needed, step, checkpoint_format, reader
+        )
+
+        function = stored_readout.load_readout(readout)
         results = None if isinstance(readout, bytes) else readout["results"]
-        compute = partial(_computed, exported_model.readout_of(readout), wanted, arrays, scratch)
-        return [
-            arrays[wanted[results[i]][0]]
-            if results and results[i] in range(len(wanted))
-            else compute(i)
-            for i in kept
-        ], at
+        params = []
+        for i in kept:
+            # A result that is an argument of the readout is stored as it is.
+            if results and results[i] in range(len(wanted)):
+                name, _, _ = wanted[results[i]]
+                params.append(arrays[name])
+            else:
+                params.append(_compute_result(function, wanted, arrays, scratch, i))
+        return params, saved_step
 
-    model = exported_model.stored_model(root, step, None, read)
+    model = loading.read_model(root, step, None, read_params)
     return replace(model, names=[names[i] for i in kept])
 
 
-def _unpack(
+def _unpack_arrays(
     scratch: Path | None, root: Path, step: int, targets: Mapping[str, jax.ShapeDtypeStruct]
 ) -> dict[str, np.ndarray]:
     """Reads arrays of a verified checkpoint one chunk at a time."""
@@ -71,9 +84,9 @@ def _unpack(
     return arrays
 
 
-def _computed(
+def _compute_result(
     readout: Callable[..., Sequence[Any]],
-    wanted: list[Any],
+    wanted: Signature,
     arrays: Mapping[str, Any],
     scratch: Path | None,
     index: int,
@@ -81,8 +94,10 @@ def _computed(
     """One result of a readout, such as a mean over workers. XLA touches only the files that it needs."""
 
     @jax.jit
-    def select(given: Mapping[str, Any]) -> Any:
-        data = [given[name] if name in given else jnp.zeros(*like) for name, *like in wanted]
+    def select(available: Mapping[str, Any]) -> Any:
+        data = [
+            available[name] if name in available else jnp.zeros(*like) for name, *like in wanted
+        ]
         return readout(*data)[index]
 
     value = np.asarray(select(jax.device_put(jax.tree.map(np.asarray, arrays), host_device())))

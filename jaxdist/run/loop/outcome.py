@@ -21,7 +21,8 @@ from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.evaluation.metric_checks import directions
-from jaxdist.run.export.exported_model import load_model, shape_of
+from jaxdist.run.export.loading import load_model
+from jaxdist.run.export.portable_programs import make_shape
 from jaxdist.run.identity.fingerprinting import list_examples
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.late_evaluations import evaluate_best_step, record_late_evaluation
@@ -202,7 +203,7 @@ def finish_run(
         last = _read_record_from_checkpoint(folder, step)
 
     module = Shapes(
-        model=jax.tree.map(shape_of, jax.eval_shape(run.trainer.programs.readout, state)),
+        model=jax.tree.map(make_shape, jax.eval_shape(run.trainer.programs.readout, state)),
         digest=_read_digest(folder, step),
         first_metrics=_read_first_metrics(folder),
         last_step=step,

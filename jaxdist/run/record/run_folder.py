@@ -8,7 +8,7 @@ config.py.txt     the source of the config, for reading; it is never executed
 config.N.py.txt   its earlier versions, from 1 on, if it was edited and the run still computed the same
 metrics.jsonl     one JSON object per step; docs/reference/run_folder.md lists the fields
 checkpoints/      the checkpoints that `Experiment.keep` selects, with checksums and the totals of the metrics
-model/            what `jd.load_model` needs besides a checkpoint; see `jaxdist/run/export/exported_model.py`
+model/            what `jd.load_model` needs besides a checkpoint; see `jaxdist/run/export/model_files.py`
 frozen/           the parameters that never change; see `Task.frozen`
 events/           events for TensorBoard, if tensorboardX is installed
 compiled/         compiled programs, so that a restart is faster; see `compiled_programs.py`

@@ -26,7 +26,8 @@ from jaxdist.checkpoint.role_changes import Leaf, find_roles
 from jaxdist.errors import NothingIntact, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
-from jaxdist.run.export.exported_model import ONCE, read_state, stored_model
+from jaxdist.run.export.loading import read_model
+from jaxdist.run.export.stored_readout import FROZEN_PREFIX, read_state
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.saved_state import CHECKPOINTS, FROZEN
 from jaxdist.storage import manifest
@@ -135,8 +136,8 @@ def _plan_reads(
         if source.field[0] != wanted[i].field[0]:
             if not is_key(shapes[i]):
                 plan.copied[i] = source
-        elif source.name.startswith(ONCE):
-            plan.frozen[i] = source.name.removeprefix(ONCE).lstrip(".")
+        elif source.name.startswith(FROZEN_PREFIX):
+            plan.frozen[i] = source.name.removeprefix(FROZEN_PREFIX).lstrip(".")
         else:
             plan.changing[i] = source.name
     return plan
@@ -165,7 +166,7 @@ def _list_stored_leaves(folder: Path, step: int, names: Mapping[Name, str]) -> l
         return leaves
 
     signature = read_signature(folder / FROZEN / str(frozen_step))
-    signature = [[f"{ONCE}.{name}", *array_type] for name, *array_type in signature]
+    signature = [[f"{FROZEN_PREFIX}.{name}", *array_type] for name, *array_type in signature]
     changing = find_roles(leaves)
     return leaves + [
         x for x in role_changes.parse_leaves(signature, names) if x.array not in changing
@@ -193,7 +194,7 @@ def _assemble_model(folder: Path, step: int, flat: Flat, stored: Sequence[Leaf])
     arrays.update(keys.items())
 
     if shapes.keys() - arrays.keys():
-        readout = stored_model(folder, step, None)
+        readout = read_model(folder, step, None)
         spellings = _list_spellings(flat)
         pairs = zip(readout.names, readout.data, strict=True)
         arrays = {spellings.get(to_name(name)): np.asarray(x) for name, x in pairs} | arrays

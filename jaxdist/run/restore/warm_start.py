@@ -25,7 +25,7 @@ from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.experiment import initializer, model_shapes, trainer_of
-from jaxdist.run.export.exported_model import stored_model
+from jaxdist.run.export.loading import read_model
 from jaxdist.run.identity import messages
 from jaxdist.run.identity.changed_settings import compare_settings, get_own_options
 from jaxdist.run.record import config_diff, run_folder
@@ -225,7 +225,7 @@ def _init_from_params(config: Config, trainer: Trainer, params: PyTree) -> State
 def _init_from_stored_model(
     config: Config, trainer: Trainer, folder: Path, step: int | None
 ) -> tuple[State, str]:
-    model = stored_model(folder, step, None)
+    model = read_model(folder, step, None)
     arrays = dict(zip(map(to_name, model.names), model.data, strict=True))
     # A stored model has no types of variables, so its random streams are known by their names.
     streams = {name for name in arrays if "rngs" in name}

@@ -18,7 +18,7 @@ from pyarrow import parquet
 import jaxdist as jd
 from jaxdist.cli import table_writing
 from jaxdist.cli.main import main
-from jaxdist.run.export import exported_model
+from jaxdist.run.export import loading
 from jaxdist.tasks.tables import Columns, Feature, Label
 
 COLUMNS = Columns(
@@ -185,9 +185,9 @@ def test_new_rows_may_have_names_as_r_writes_them(tmp_path, separator):
 
 def test_a_number_that_is_both_a_name_and_an_index_of_workers_is_rejected(tmp_path):
     about = {"metadata": {"workers": ["1", "10", "2"]}}
-    assert [exported_model._client(tmp_path, about, x, 3) for x in ("1", 0, 2, 10)] == [0, 0, 2, 1]
+    assert [loading._find_client(tmp_path, about, x, 3) for x in ("1", 0, 2, 10)] == [0, 0, 2, 1]
     with pytest.raises(jd.Refused, match="named '1', or that at this index, '10'"):
-        exported_model._client(tmp_path, about, 1, 3)
+        loading._find_client(tmp_path, about, 1, 3)
 
 
 def test_dates_yes_and_percents_of_a_workbook_are_read_as_in_training(tmp_path):

@@ -1,0 +1,44 @@
+"""Names the files of a stored model, and reads its description.
+
+A run writes at each start into model/ of its folder:
+
+    model.json          how the parameters follow from a checkpoint, their names, and `Task.metadata`
+    predict.stablehlo   a program from parameters and inputs to the model's output
+    readout.stablehlo   a program from a checkpoint to the parameters, where `readout_ir` does not suffice
+    client.stablehlo    the same for the model of one client, if it has personal parameters
+
+`jaxdist export RUN --to FOLDER` writes the parameters themselves, see `model_folder`.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from jaxdist import limits
+from jaxdist.run.state import saved_state
+from jaxdist.storage import paths
+
+FOLDER = saved_state.MODEL
+ABOUT = "model.json"
+PREDICT = "predict.stablehlo"
+READOUT = "readout.stablehlo"
+CLIENT_READOUT = "client.stablehlo"
+PARAMS = "params.safetensors"
+# The name of `PARAMS` next to a language model, because servers take every *.safetensors for its weights.
+SERVED_PARAMS = "params.jaxdist"
+
+
+def read_about(source: Path) -> dict[str, Any]:
+    """Reads the `model.json` in a folder."""
+    limits.check(limits.SMALL_FILE_BYTES, paths.size(source / ABOUT), source / ABOUT)
+    return limits.parsed_json(paths.read(source / ABOUT), source / ABOUT)
+
+
+def locate_file(source: Path, name: str, about: Mapping[str, Any]) -> Path:
+    """The file of an exported program. A restarted run writes new files next to the earlier ones."""
+    return source / f"{about.get('prefix', '')}{name}"
+
+
+def has_model(folder: Path) -> bool:
+    """Whether a run has what `load_model` needs; runs of earlier releases do not."""
+    return paths.exists(folder / FOLDER / ABOUT)
