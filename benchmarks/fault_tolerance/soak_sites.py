@@ -44,6 +44,7 @@ from benchmarks.harness.s3_server import BUCKET, has_seaweedfs, serve_bucket
 from jaxdist.sites import sealing
 from jaxdist.sites.folder import agreement, message_headers, rounds
 from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.storage import run_files
 
 STEP_SECONDS = 0.02, 0.05, 0.25
 HOLD, HELD_STEPS, HELD_SECONDS = "hold", 150, 0.8
@@ -153,7 +154,7 @@ class Witness:
         return True
 
     def _note(self, name: str, data: bytes, is_damaged: bool) -> None:
-        if name in (agreement.EARLY_RECORD, agreement.RECORD):
+        if name in (agreement.EARLY_RECORD, run_files.JOINT_RECORD):
             training = json.loads(data)[agreement.TRAINING]
             self._shared = dataclasses.replace(self._shared, training=training)
         elif name.startswith((message_headers.MESSAGES, message_headers.SNAPSHOTS, rounds.ROUNDS)):

@@ -10,7 +10,7 @@ from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import Round
 from jaxdist.sites.protocol.requests import DECLARATIONS, ROUNDS
 from jaxdist.sites.protocol.weights import normalize
-from jaxdist.storage import paths
+from jaxdist.storage import paths, run_files
 
 RECENT = 10  # Rounds of earlier releases carry no totals, so this many recent rounds are summed.
 
@@ -57,10 +57,10 @@ class SiteStatus(NamedTuple):
 
 def find_shared_folder(folder: Path) -> Path | None:
     """Resolves a shared folder or a site's run folder to the shared folder; None for any other folder."""
-    location = _read_note(folder, agreement.PLACE)
+    location = _read_note(folder, run_files.JOINT_PLACE)
     if location:
         return paths.folder(location)
-    if not paths.exists(folder / agreement.RECORD):
+    if not paths.exists(folder / run_files.JOINT_RECORD):
         return None
     # In object storage the locks are gone after the end.
     has_sites = any(

@@ -19,8 +19,9 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.run.config import config_file
 from jaxdist.run.identity.comparison import read_start
 from jaxdist.run.record import run_folder
-from jaxdist.sites.folder import agreement, rounds
+from jaxdist.sites.folder import rounds
 from jaxdist.sites.folder.shared_folder import Shared
+from jaxdist.storage import run_files
 
 # Optimizers without schedules.
 ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
@@ -55,7 +56,7 @@ def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
     ):
         job(0, jobs=1, run="new")()
     (tmp_path / "new0").mkdir(exist_ok=True)
-    shutil.copy(tmp_path / "joint" / agreement.RECORD, tmp_path / "new0")  # as the error says
+    shutil.copy(tmp_path / "joint" / run_files.JOINT_RECORD, tmp_path / "new0")  # as the error says
     np.testing.assert_array_equal(job(0, jobs=1, run="new")(), job(0, jobs=1)())
 
 
@@ -115,7 +116,7 @@ def test_of_sites_that_began_apart_the_one_that_is_ahead_is_rejected_or_leads(tm
     lines = []
     shutil.rmtree(root)
     root.mkdir()
-    shutil.copy(tmp_path / "0" / agreement.RECORD, root)
+    shutil.copy(tmp_path / "0" / run_files.JOINT_RECORD, root)
     leads = decided(root, 3)
     # Site 0 waits for nobody who was away, and could end before site 1 has asked to take part.
     waiting = job(0, s11=joint_jobs.returning(root, 1, 4))

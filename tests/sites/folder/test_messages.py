@@ -17,7 +17,7 @@ from jaxdist.sites.folder import agreement, fact_checks, messages, pieces, round
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import Header
-from jaxdist.storage import paths
+from jaxdist.storage import paths, run_files
 
 KEY = bytes(range(32))
 OTHER_KEY = bytes(32)
@@ -116,7 +116,7 @@ def test_a_sealed_message_is_valid_only_as_and_where_it_was_written(tmp_path, ch
 def test_no_copy_or_deletion_turns_off_the_comparison_of_sites(tmp_path, key):
     fact_checks.record(tmp_path, {"steps": 1}, keys=Keys(key))
     shared = agreement.load_training(tmp_path, Keys(key))[0]
-    record = tmp_path / agreement.RECORD
+    record = tmp_path / run_files.JOINT_RECORD
     # The second is the early record as release 0.3.0 sealed it.
     for early in (
         (tmp_path / agreement.EARLY_RECORD).read_text(),
@@ -136,7 +136,7 @@ def test_a_sealed_training_reads_no_plain_checkpoint_round_or_record(tmp_path):
     fact_checks.record(tmp_path, {"steps": 1}, keys=Keys(KEY))
     stored = agreement.read(tmp_path)
     del stored[agreement.FORMAT]
-    (tmp_path / agreement.RECORD).write_text(str(stored).replace("'", '"'))
+    (tmp_path / run_files.JOINT_RECORD).write_text(str(stored).replace("'", '"'))
     shared = agreement.load_training(tmp_path, Keys(KEY))[0]
     jd.checkpoint.save(tmp_path / "messages/0", 1, MESSAGE)
     with pytest.raises(jd.Refused, match="has no round 1"):

@@ -10,7 +10,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.sites.folder import agreement, fact_checks, rounds, transport
 from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.settings import Joint
-from jaxdist.storage import paths, retries, transfers
+from jaxdist.storage import paths, retries, run_files, transfers
 
 
 @pytest.fixture(params=["disk", "memory"])
@@ -119,7 +119,7 @@ def test_another_experiment_is_rejected_and_changes_nothing(root):
         fact_checks.record(root, {**facts, "jobs": 3})
     # A later release may compare more.
     assert fact_checks.check(root, {**facts, "new": 1}) == agreement.read(root)
-    paths.write(root / agreement.RECORD, "?")
+    paths.write(root / run_files.JOINT_RECORD, "?")
     with pytest.raises(Refused, match="was not written by jaxdist"):
         fact_checks.check(root, facts)
 

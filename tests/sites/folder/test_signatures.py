@@ -18,6 +18,7 @@ from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import CountedUpdate, Header, Round
 from jaxdist.sites.settings import read_keys
+from jaxdist.storage import run_files
 from jaxdist.utils.result_warnings import WarningMessage
 
 
@@ -100,13 +101,13 @@ def test_a_record_without_its_signature_turns_no_check_off(sites):
     with pytest.raises(jd.Refused, match="sign what they write"):
         agreement.load_training(shared.root, Keys(shared.key))
 
-    unsigned = dataclasses.replace(shared, signer=None).seal(agreement.RECORD, b'{"jobs": 2}')
+    unsigned = dataclasses.replace(shared, signer=None).seal(run_files.JOINT_RECORD, b'{"jobs": 2}')
     field = agreement.SEALED if shared.key else agreement.SIGNED
     variants = [stored | {field: base64.b64encode(unsigned).decode()}]
     for removed in {field}, {agreement.MEMBERS}, {field, agreement.MEMBERS, agreement.FORMAT}:
         variants.append({name: stored[name] for name in stored.keys() - removed} | {"jobs": 2})
     for variant in variants:
-        shared.path(agreement.RECORD).write_text(json.dumps(variant))
+        shared.path(run_files.JOINT_RECORD).write_text(json.dumps(variant))
         with pytest.raises(jd.Refused, match="altered|is not signed|is not sealed"):
             agreement.load_training(shared.root, Keys(shared.key, shared.signer))
 
