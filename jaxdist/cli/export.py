@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from jaxdist.cli import printing
 from jaxdist.cli.types import FOLDER_OR_URL
 from jaxdist.errors import Refused
-from jaxdist.run.export import loading, model_files, portable_programs
 from jaxdist.storage import loaded_models, paths, privacy_statement, privacy_status
 from jaxdist.storage.metric_records import format_metric
 from jaxdist.utils.result_warnings import warn
@@ -89,7 +88,7 @@ def run(
     _check_target(to, serving, int8=int8)
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
-    from jaxdist.run.export import model_folder
+    from jaxdist.run.export import model_files, model_folder
     from jaxdist.run.record.run_folder import read_record
     from jaxdist.run.state.best_checkpoint import resolve_step
     from jaxdist.storage.run_files import FIELDS
@@ -222,7 +221,7 @@ def _is_served(metadata: Mapping[str, Any], names: Any, to: Path, serving: Servi
 def _load(folder: Path, to: Path, serving: Serving, *, step: Any, worker: str | None) -> "Model":
     """The model of a run. A language model is unpacked onto the disk of the export, and not into memory."""
     from jaxdist.models import pretrained
-    from jaxdist.run.export import unpacking
+    from jaxdist.run.export import loading, model_files, unpacking
 
     about = {}
     with contextlib.suppress(FileNotFoundError, ValueError):  # `read_model` explains these
@@ -342,7 +341,7 @@ def _for_servers(model: "Model", to: Path, serving: Serving) -> None:
 
 
 def _for_load_model(model: "Model", to: Path, *, is_served: bool) -> int:
-    from jaxdist.run.export import model_folder
+    from jaxdist.run.export import model_folder, portable_programs
 
     if not portable_programs.is_readable(model.program):
         printing.row(
