@@ -1,39 +1,31 @@
 """Four sites pre-train a Llama through an S3 server on a slow link, compared with data parallelism.
 
-    python -m benchmarks four_sites    # needs the extra test, root, util-linux and iproute2, and takes hours
-    python -m benchmarks four_sites --small-seeds 0 --large-seeds 1 --first-seed 3 --plot seed3.svg
+    python -m benchmarks four_sites    # eight hours of one core; needs the extra test, root and iproute2
+    python -m benchmarks four_sites --small --seeds 1 --plot small.svg    # ten minutes
 
-Both sides have the settings that `site_tuning` has chosen, and new seeds. Finished runs are kept in
-`runs/four_sites`, so a stopped command continues with the run that it had begun, unless the code has changed.
+The Llama of configs/language_model.py sees ten tokens for each parameter, which is 1.2 epochs of CPython's
+standard library. Each site has a quarter of the files, and one site alone sees a quarter of the tokens. The
+loss is in nats per byte. Finished runs are kept, so a stopped command continues, unless the code has changed.
 
-Four sites pre-train the Llama of language_model.py with one command each, through a local S3 server (moto).
-Each has a quarter of the files of CPython's standard library. They use streaming DiLoCo with Muon, a period
-of 30 steps and four-bit messages, and train while these travel. Data parallelism has the same batch size, and
-also sees ten tokens for each parameter, which is 1.2 epochs for the large model. One site alone sees a
-quarter of them. The loss is in nats per byte.
-
-- The bytes and times of the sites are measured. The bytes are all that crossed the link, with headers,
-  polling and five uncompressed snapshots. The minutes include compiling, evaluating and saving. The share of
-  training compares only the steps and the pauses for messages, after the first period, which compiles.
-- The other rows are trained in one process, and their bytes and times are computed. A step takes as long as
-  that of a site, which shares the cores with three others, and overlaps perfectly with a ring all-reduce
-  without headers. In float32, a worker uploads 6 bytes per parameter in a step, and downloads as many.
-  Gradients in bfloat16 would halve that.
+- The real sites run `jaxdist train --recipe one_bit` with seed 1, through a local S3 server (moto). Their
+  bytes and times are measured. The bytes are all that crossed the link, with headers, polling and snapshots.
+  The minutes include compiling, evaluating and saving.
+- The other rows are trained in one launch, and their bytes and times are computed. A step takes as long as
+  that of a real site, which shares the cores with three others, and overlaps perfectly with a ring all-reduce
+  without headers. Gradients in bfloat16 would halve the bytes of float32.
 - The bytes are those on a site's own connection. A ring needs no server, so a byte crosses the shared link
   only once, and the sites' saving on that link is half of the table's. The times account for this.
 
-Both sides are tuned by the same coordinate search with the same limit on trials, on a validation set with
-seed 0 and 115,008 parameters. The batch size is not tuned. The large model has five layers in place of two,
-twice the width and the batch, and half the learning rate. Its sites send five fragments with a delay of 5
-steps, which gives the larger messages more time. Nothing was tuned for its loss. Compressed data parallelism
-and the single site have the settings of data parallelism.
+All settings were chosen with seed 0 on a validation set, at 115,008 parameters. Data parallelism has the
+settings of `site_tuning`, and all of the recipe that is not about communication: its linear decay, and its
+rate and momentum for the embedding. The large model has five layers in place of two, twice the width and the
+batch, and half the learning rate. Nothing was tuned for its loss.
 """
 
-import itertools
 import json
 import math
 import platform
-import sys
+import statistics
 from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -42,178 +34,109 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks.convergence import curves
-from benchmarks.cross_site.site_tuning import (
-    CHOSEN,
-    CONFIG,
-    FOLDER,
-    SITES,
-    SMALL,
-    Options,
-    corpus,
-    train,
-)
+from benchmarks.cross_site import link_model
+from benchmarks.cross_site.real_sites import train_sites
+from benchmarks.cross_site.recipe_trials import format_losses
+from benchmarks.cross_site.site_tuning import CHOSEN, CONFIG, FOLDER, SITES, SMALL, Options, train
 from benchmarks.harness.provenance import load_or_run
-from benchmarks.harness.site_network import ROOT, Network, isolated
+from benchmarks.harness.site_network import ROOT, isolated
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle.goodput import ACTIVITY_BY_PHASE, Goodput, read_goodput
-from jaxdist.run.config.recipes import format_flags
-from jaxdist.run.reports.comparison import spread
+from jaxdist.run.config import config_module
+from jaxdist.utils.arguments import check_count
 
 # 5,100 steps of 2,048 bytes are 10.3 tokens for each of the 1,017,216 parameters.
 LARGE = SMALL | {"layers": 5, "width": 128, "batch_size": 8, "steps": 5100, "test_windows": 1024}
 PLOT = ROOT / "docs" / "results" / "four_sites.svg"
 EVALUATIONS = 5
-BASELINE, RECIPE = "data parallelism", "four sites"
-COMPRESSED, ALONE = "data parallelism, int4", "one site alone"
+RECIPE = "one_bit"
+SHARED_WITH_BASELINE = ("linear_decay", "decay_to", "embedding_rate", "embedding_momentum")
+BASELINE, COMPRESSED = "data parallelism, float32", "data parallelism, four bits"
+SIMULATED, REAL, ALONE = "four sites in one launch", "four real sites", "one site alone"
+RING_BITS = {BASELINE: link_model.FLOAT32_BITS, COMPRESSED: link_model.INT4_BITS, ALONE: 0}
+Result = Mapping[str, Any]
 
 
-class Run(NamedTuple):
-    """One training.
+class Cost(NamedTuple):
+    """What a training costs on the link.
 
     Attributes:
-      parameters: the size of the model.
-      losses: the test loss at each evaluation, in nats per byte.
       seconds: the time of each evaluation.
       site_bytes: what a site has uploaded and downloaded.
-      training_percent: the share of the steps in the time of the steps and the pauses for messages.
     """
 
-    parameters: int
-    losses: Sequence[float]
     seconds: Sequence[float]
     site_bytes: float
-    training_percent: float
 
 
-def pace(time: Goodput | None, records: Sequence[Options], period: int) -> tuple[float, float]:
-    """The mean seconds of a site's step, and its percentage of training after the first period.
-
-    The records cannot time the steps, because a run writes many of them at once.
-
-    >>> time = Goodput(40.0, {"compiling": 0.5, "training": 0.25, ACTIVITY_BY_PHASE["outer"]: 0.25})
-    >>> pace(time, [{}, {"outer_seconds": 6}, {}, {"outer_seconds": 2}], 2)
-    (3.0, 75.0)
-    """
-    assert time is not None
-    loop = time.seconds * sum(
-        time.shares.get(ACTIVITY_BY_PHASE[x], 0) for x in ("step", "data", "outer")
-    )
-    pauses = [record.get("outer_seconds", 0) for record in records]
-    step = (loop - sum(pauses)) / len(records)
-    return step, 100 * step / (step + float(np.mean(pauses[period:])))
-
-
-def train_sites(network: Network, megabits: float, **options: Any) -> dict[str, Any]:
-    """Runs `jaxdist train` at each site, on a quarter of the files. The link stays slow to the end."""
-    files = corpus()
-    command = [sys.executable, "-m", "jaxdist", "train", CONFIG, *format_flags(options).split()]
-    command += ["--sites", SITES, "--workers", SITES, "--folder", network.bucket()]
-    network.limit(megabits)
-    for site in range(SITES):
-        mine = "--site", site, "--workdir", site, "--file", *files["train"][site::SITES]
-        network.start(str(site), *command, *mine, "--held-out", *files["test"])
-    polls = itertools.count(1)
-
-    def has_ended() -> bool:
-        if next(polls) % 12 == 0:
-            step = len(network.records("0/metrics.jsonl"))
-            print(f"sites: step {step:,} of {options['steps']:,}", file=sys.stderr, flush=True)
-        return network.has_ended()
-
-    network.wait(has_ended, 1800 + 10 * options["steps"], every=5)
-    sites = [network.records(f"{site}/metrics.jsonl") for site in range(SITES)]
-    evaluated = [record for record in sites[0] if "test/perplexity" in record]
-    times = [read_goodput(network.folder / str(site)) for site in range(SITES)]
-    step_seconds, percent = np.mean(
-        [*map(partial(pace, period=options["period"]), times, sites)], 0
-    )
+def list_settings(size: Options) -> dict[str, Options]:
+    """The options of each row that trains in one launch."""
+    recipe = config_module.load(CONFIG).RECIPES[RECIPE]
+    shared = size | {"evaluate_every": size["steps"] // EVALUATIONS}
+    baseline = shared | json.loads(CHOSEN.read_text("utf-8"))["data parallelism"]
+    baseline |= {name: recipe[name] for name in SHARED_WITH_BASELINE}
+    # The config's default learning rate also falls with the width.
+    baseline["learning_rate"] *= SMALL["width"] / size["width"]
     return {
-        "losses": [math.log(record["test/perplexity"]) for record in evaluated],
-        "seconds": [record["seconds"] for record in evaluated],
-        "site_bytes": network.sent_bytes() / SITES,
-        "training_percent": percent,
-        "step_seconds": step_seconds,
+        BASELINE: baseline,
+        COMPRESSED: baseline | {"gradients": "unbiased_int4"},
+        ALONE: baseline | {"workers": 1},
+        SIMULATED: shared
+        | {"recipe": RECIPE, "period": recipe["period"], "delay": recipe["delay"]},
     }
 
 
-def on_ring(
-    result: Mapping[str, Any], bits: float, *, steps: int, step_seconds: float, megabits: float
-) -> Run:
-    """A run of one launch, with the costs of a ring all-reduce that has no headers and overlaps perfectly.
+def compute_ring_cost(
+    parameters: int, bits: float, *, steps: int, step_seconds: float, megabits: float
+) -> Cost:
+    """The cost of a ring all-reduce that overlaps perfectly. Each byte crosses the shared link once.
 
-    A worker sends 1.5 models in a step, and receives as much. Each byte crosses the shared link once.
-
-    >>> result = {"losses": [2.0, 1.0], "parameters": 10**6}
-    >>> on_ring(result, 32, steps=10, step_seconds=1.0, megabits=48)[2:]
-    ([20.0, 40.0], 120000000.0, 25.0)
+    >>> compute_ring_cost(10**6, 32, steps=10, step_seconds=1.0, megabits=48)
+    Cost(seconds=[8.0, 16.0, 24.0, 32.0, 40.0], site_bytes=120000000.0)
     """
-    sent_bits = 2 * (SITES - 1) / SITES * result["parameters"] * bits
-    each, losses = max(step_seconds, SITES * sent_bits / (1e6 * megabits)), result["losses"]
-    seconds = np.linspace(0, steps * each, len(losses) + 1)[1:].tolist()
-    site_bytes = 2 * steps * sent_bits / 8
-    return Run(result["parameters"], losses, seconds, site_bytes, 100 * step_seconds / each)
+    sent_bits = link_model.count_ring_bits(parameters, bits)
+    each = max(step_seconds, SITES * sent_bits / (1e6 * megabits))
+    seconds = np.linspace(0, steps * each, EVALUATIONS + 1)[1:]
+    return Cost(seconds.tolist(), 2 * steps * sent_bits / 8)
 
 
-def settings(size: Options) -> tuple[Options, Options]:
-    """The options of data parallelism and of the sites, at a size."""
-    every, chosen = size["steps"] // EVALUATIONS, json.loads(CHOSEN.read_text("utf-8"))
-    for options in chosen.values():  # The config's default learning rate also falls with the width.
-        options["learning_rate"] *= SMALL["width"] / size["width"]
-        options.update(size, evaluate_every=every)
-    recipe = chosen["sites"] | {"fragments": size.get("layers", 2), "save_every": every}
-    if size == LARGE:  # Its messages are larger, and need more time.
-        recipe["delay"] = 5
-    return chosen[BASELINE], recipe
-
-
-def compare(size: Options, seeds: range, megabits: float, folder: Path) -> dict[str, list[Run]]:
-    """The runs of each row. The last two rows have only seed 1, and are left out without it."""
-    baseline, recipe = settings(size)
-    variants = {
-        BASELINE: (32, {}),
-        COMPRESSED: (4.5, {"gradients": recipe["compress"]}),
-        ALONE: (0, {"workers": 1}),
-    }
-    rows: dict[str, list[Run]] = {name: [] for name in (BASELINE, RECIPE, *variants)}
-    for seed in seeds:
-        sites = load_or_run(
-            folder, partial(isolated, train_sites), **recipe, seed=seed, megabits=megabits
-        )
-        costs = {"steps": size["steps"], "step_seconds": sites.pop("step_seconds")}
-        for name in variants if seed == 1 else [BASELINE]:
-            bits, variant = variants[name]
-            result = load_or_run(folder, train, **baseline, **variant, seed=seed, held_out="test")
-            rows[name].append(on_ring(result, bits, **costs, megabits=megabits))
-        rows[RECIPE].append(Run(rows[BASELINE][0].parameters, **sites))
-    return {name: runs for name, runs in rows.items() if runs}
-
-
-def table(rows: Mapping[str, Sequence[Run]]) -> str:
-    """The results at one size. A gap compares runs of the same seed."""
-    baseline = rows[BASELINE]
+def format_results(results: Mapping[str, Sequence[Result]], costs: Mapping[str, Cost]) -> str:
+    """The table of losses and costs. A gap compares the mean losses of the same seeds."""
+    losses = {name: [run["losses"][-1] for run in runs] for name, runs in results.items()}
     lines = [
-        f"| {baseline[0].parameters:,} parameters | seeds | test loss | above data parallelism (%) "
-        "| MB up and down at a site | times fewer | training (%) | minutes |",
-        "|---|--:|---|---|--:|--:|--:|--:|",
+        f"| {results[BASELINE][0]['parameters']:,} parameters | seeds | test loss | above float32 (%) "
+        "| MB up and down at a site | minutes | bytes and times are |",
+        "|---|--:|---|--:|--:|--:|---|",
     ]
-    for name, runs in rows.items():
-        gaps = [x.losses[-1] / y.losses[-1] - 1 for x, y in zip(runs, baseline, strict=False)]
-        moved = np.mean([run.site_bytes for run in runs])
-        cells = [
-            name,
-            str(len(runs)),
-            spread([run.losses[-1] for run in runs]),
-            "" if name == BASELINE else ", ".join(f"{100 * gap:z.1f}" for gap in gaps),
-            f"{moved / 1e6:,.1f}",
-            f"{baseline[0].site_bytes / moved:.0f}" if moved else "",
-            f"{np.mean([run.training_percent for run in runs]):.1f}",
-            f"{np.mean([run.seconds[-1] for run in runs]) / 60:.1f}",
-        ]
+    for name, own in losses.items():
+        gap = statistics.mean(own) / statistics.mean(losses[BASELINE][: len(own)]) - 1
+        cells = [name, str(len(own)), format_losses(own)]
+        cells.append("" if name == BASELINE else f"{100 * gap:z.1f}")
+        if cost := costs.get(name):
+            cells += [f"{cost.site_bytes / 1e6:,.0f}", f"{cost.seconds[-1] / 60:,.0f}"]
+            cells.append("measured" if name == REAL else "computed")
+        else:
+            cells += ["", "", ""]
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-def draw(rows: Mapping[str, Sequence[Run]], megabits: float, file: Path) -> None:
+def format_rates(here: link_model.Training, period: int, delay: int) -> str:
+    """The table of the rates at which another way of training finishes first."""
+    small = link_model.compute_rates(here, period, delay)
+    large = link_model.compute_rates(link_model.describe_h100s(1e9), period, delay)
+    lines = [
+        "| computed rate of each site's own link | this model | 1B parameters, eight H100s a site |",
+        "|---|--:|--:|",
+    ]
+    for name in small:
+        rates = link_model.format_rate(small[name]), link_model.format_rate(large[name])
+        lines.append(f"| {name} | {' | '.join(rates)} |")
+    return "\n".join(lines)
+
+
+def draw(
+    results: Mapping[str, Sequence[Result]], costs: Mapping[str, Cost], megabits: float, file: Path
+) -> None:
     """Plots the test loss of the first seed against the time on the link."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
@@ -222,13 +145,14 @@ def draw(rows: Mapping[str, Sequence[Run]], megabits: float, file: Path) -> None
     with mpl.rc_context(curves.STYLE):
         figure = Figure(figsize=(curves.WIDTH, 3.2), layout="constrained")
         axes = figure.subplots()
-        colors = dict(zip((RECIPE, BASELINE, COMPRESSED), curves.COLORS, strict=False))
-        for name, (run, *_) in rows.items():
+        colors = dict(zip((REAL, BASELINE, COMPRESSED), curves.COLORS, strict=False))
+        for name, cost in costs.items():
+            losses = results[name][0]["losses"]
             color = colors.get(name, curves.INK)
-            line, kind = ("o-", "measured") if name == RECIPE else ("o--", "computed")
-            label = f"{name}: {run.losses[-1]:.3f} ({kind} time)"
-            minutes = np.divide(run.seconds, 60)
-            axes.plot(minutes, run.losses, line, color=color, markersize=3, label=label)
+            line, kind = ("o-", "measured") if name == REAL else ("o--", "computed")
+            label = f"{name}: {losses[-1]:.3f} ({kind} time)"
+            minutes = np.divide(cost.seconds, 60)
+            axes.plot(minutes, losses, line, color=color, markersize=3, label=label)
         axes.set_xlabel(f"minutes on a shared link of {megabits:g} Mbit/s (logarithmic)")
         axes.set(xscale="log", ylabel="test loss (nats per byte)")
         axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
@@ -240,43 +164,52 @@ def draw(rows: Mapping[str, Sequence[Run]], megabits: float, file: Path) -> None
 
 def measure(
     *,
-    small_seeds: int = 2,
-    large_seeds: int = 2,
-    megabits: float = 40.0,
+    seeds: int = 3,
+    small: bool = False,
+    simulate_sites: bool = True,
+    megabits: float = 10.0,
     folder: Path = FOLDER,
     plot: Path = PLOT,
-    first_seed: int = 1,
 ) -> str:
-    """Measures a table for each size, and plots the larger one.
+    """Trains the real sites once, and the other rows with each seed.
 
     Args:
-      small_seeds: the seeds at the size of the tuning; 0 leaves it out
-      large_seeds: the seeds at one million parameters; 0 leaves it out
+      seeds: their number; they begin at 1, because the tuning has used seed 0
+      small: train the model of the tuning, which has 115,008 parameters
+      simulate_sites: also train the sites in one launch, with each seed
       megabits: the rate of the link, which the uploads and downloads of all sites share
       folder: keeps the finished runs
       plot: the .svg file of the plot
-      first_seed: the seed to begin with; above 1, only the sites and plain data parallelism train
     """
-    if first_seed < 1:
-        raise Refused(
-            f"--first-seed {first_seed}: expected at least 1, because the tuning has used seed 0"
-        )
-    if min(small_seeds, large_seeds) < 0 or not small_seeds + large_seeds:
-        raise Refused(
-            f"--small-seeds {small_seeds} --large-seeds {large_seeds}: expected two counts that are not "
-            "both 0; write --small-seeds 1 --large-seeds 0"
-        )
+    seeds = check_count("seeds", seeds)
     if not 0 < megabits < math.inf:
-        raise Refused(f"--megabits {megabits:g}: expected a positive rate; write --megabits 40")
-    sizes = (SMALL, small_seeds), (LARGE, large_seeds)
-    results = [
-        compare(size, range(first_seed, first_seed + seeds), megabits, folder)
-        for size, seeds in sizes
-        if seeds
+        raise Refused(f"--megabits {megabits:g}: expected a positive rate; write --megabits 10")
+    size = SMALL if small else LARGE
+    settings = list_settings(size)
+    recipe = settings[SIMULATED] if simulate_sites else settings.pop(SIMULATED)
+
+    # The real sites come first, because they need root and an idle machine.
+    on_link = recipe | {"save_every": recipe["evaluate_every"], "seed": 1, "megabits": megabits}
+    real = load_or_run(folder, partial(isolated, train_sites), **on_link)
+    results: dict[str, list[Result]] = {}
+    for name, options in settings.items():
+        run = partial(load_or_run, folder, train, **options, held_out="test")
+        results[name] = [run(seed=1 + i) for i in range(seeds)]
+    results[REAL] = [real]
+
+    parameters, step_seconds = results[BASELINE][0]["parameters"], real["step_seconds"]
+    link = {"steps": size["steps"], "step_seconds": step_seconds, "megabits": megabits}
+    costs = {name: compute_ring_cost(parameters, bits, **link) for name, bits in RING_BITS.items()}
+    costs[REAL] = Cost(real["seconds"], real["site_bytes"])
+    draw(results, costs, megabits, plot)
+
+    here = link_model.Training(parameters, step_seconds, real["seconds"][-1] / size["steps"])
+    parts = [
+        f"![Test loss against the time on a link of {megabits:g} Mbit/s](../results/{plot.name})",
+        format_results(results, costs),
+        format_rates(here, recipe["period"], recipe["delay"]),
+        f"A step of a real site took {step_seconds:.2f} s, and the sites trained for "
+        f"{real['training_percent']:.0f} % of the time. "
+        f"The corpus is that of Python {platform.python_version()}.",
     ]
-    draw(results[-1], megabits, plot)
-    image = (
-        f"![Test loss against the time on a link of {megabits:g} Mbit/s](../results/{plot.name})"
-    )
-    about = f"The corpus is that of Python {platform.python_version()}."
-    return "\n\n".join([image, *map(table, reversed(results)), about])
+    return "\n\n".join(parts)

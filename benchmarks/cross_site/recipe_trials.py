@@ -93,9 +93,11 @@ def make_subword_task(files: Mapping[str, Sequence[str]], seed: int) -> jd.tasks
 def format_losses(losses: Sequence[float]) -> str:
     """The mean and the range of the losses of several seeds.
 
-    >>> format_losses([1.0, 1.25, 1.5])
-    '1.250 (1.000–1.500)'
+    >>> format_losses([1.0, 1.25, 1.5]), format_losses([1.0])
+    ('1.250 (1.000–1.500)', '1.000')
     """
+    if len(losses) == 1:
+        return f"{losses[0]:.3f}"
     return f"{statistics.mean(losses):.3f} ({min(losses):.3f}–{max(losses):.3f})"
 
 

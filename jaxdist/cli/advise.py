@@ -10,7 +10,7 @@ from jaxdist.cli import accelerators, printing
 SLOW_BYTES_PER_SECOND = 100e6 / 8
 RECIPES = (
     "this ranking is by the time to a modest accuracy; for the final loss, start from --recipe fine_tuning "
-    "or --recipe pre_training of configs/language_model.py (docs/sites/slow_links.md)"
+    "or --recipe one_bit of configs/language_model.py (docs/sites/slow_links.md)"
 )
 
 

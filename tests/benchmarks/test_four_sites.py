@@ -5,12 +5,11 @@ import functools
 import json
 import re
 
-import numpy as np
 import pytest
 
-from benchmarks.cross_site import four_sites, site_tuning
+from benchmarks.cross_site import four_sites, link_model, real_sites, recipe_trials, site_tuning
 from benchmarks.harness import provenance
-from jaxdist.run.config import config_file
+from jaxdist.run.config import config_file, config_module
 
 
 @pytest.fixture(autouse=True)
@@ -34,31 +33,62 @@ def test_both_sides_reach_their_optimum_on_the_validation_set(tmp_path, monkeypa
     }
 
 
-def test_runs_of_the_same_new_seed_are_compared_and_none_is_repeated(tmp_path, monkeypatch):
+def test_runs_of_the_same_new_seeds_are_compared_and_none_is_repeated(tmp_path, monkeypatch):
     seeds = []
 
-    def train(*, seed, held_out, **options):
+    def train(*, seed, held_out, recipe=None, **options):
         assert held_out == "test"
         seeds.append(seed)
-        return {"losses": [seed], "parameters": 1000}
+        return {"losses": [seed + (0.06 if recipe else 0)] * 5, "parameters": 100_000}
 
     def sites(function, *, seed, **options):
         seeds.append(seed)
-        costs = {"seconds": [90], "site_bytes": 1e5, "training_percent": 97, "step_seconds": 1}
-        return {"losses": [seed + 0.04], **costs}
+        costs = {
+            "seconds": [2400] * 5,
+            "site_bytes": 2e7,
+            "training_percent": 97,
+            "step_seconds": 1,
+        }
+        return {"losses": [seed + 0.04] * 5, **costs}
 
     monkeypatch.setattr(four_sites, "train", train)
     monkeypatch.setattr(four_sites, "isolated", sites)
-    for _ in range(2):
-        text = four_sites.table(four_sites.compare(site_tuning.SMALL, range(1, 3), 40, tmp_path))
-    assert seeds == [1, 1, 1, 1, 2, 2]
-    assert "| 4.0, 2.0 | 0.1 | 144 | 97.0 | 1.5 |" in text  # A ring moves 1,200 x 12 x 1,000 bytes.
-    assert doctest.testmod(four_sites).failed == 0
-
     monkeypatch.setattr(four_sites, "draw", lambda *_: None)
-    text = four_sites.measure(small_seeds=0, large_seeds=1, first_seed=3, folder=tmp_path)
-    assert seeds[6:] == [3, 3]
-    assert "| four sites | 1 |" in text
+    text = four_sites.measure(seeds=1, small=True, simulate_sites=False, folder=tmp_path)
+    assert seeds == [1] * 4
+    assert "in one launch" not in text
+
+    text = four_sites.measure(small=True, folder=tmp_path)
+    assert seeds[4:] == [2, 3] * 3 + [1, 2, 3]
+    assert "| four sites in one launch | 3 | 2.060 (1.060–3.060) | 3.0 |" in text
+    assert "| four real sites | 1 | 1.040 | 4.0 | 20 | 40 | measured |" in text
+    # A site moves 1.2 MB in each of 1,200 steps, and the link carries the 19.2 Mbit that all four send.
+    assert "| 2.000 (1.000–3.000) |  | 1,440 | 38 | computed |" in text
+    assert "| float32 gradients finish first above | 2.4 Mbit/s | 190 Gbit/s |" in text
+
+
+def test_data_parallelism_has_all_of_the_recipe_that_is_not_about_communication():
+    recipe = config_module.load(site_tuning.CONFIG).RECIPES[four_sites.RECIPE]
+    baseline = four_sites.list_settings(four_sites.LARGE)[four_sites.BASELINE]
+    of_the_exchange = {
+        "period",
+        "fragments",
+        "delay",
+        "merge",
+        "compress",
+        "outer_rate",
+        "outer_momentum",
+    }
+    different = {name for name in recipe if baseline.get(name) != recipe[name]}
+    assert different == of_the_exchange | {
+        "method",
+        "warmup",
+    }  # The warm-up is tuned for each side.
+
+
+@pytest.mark.parametrize("module", [four_sites, link_model, real_sites, recipe_trials])
+def test_the_examples_in_the_docstrings_hold(module):
+    assert doctest.testmod(module).failed == 0
 
 
 @pytest.mark.medium
@@ -66,13 +96,11 @@ def test_the_guide_has_the_options_of_the_benchmark(tmp_path, monkeypatch, stand
     monkeypatch.chdir(tmp_path)
     (tmp_path / "corpus.txt").write_text(str(list(range(5000))))
     guide = (four_sites.ROOT / "docs/sites/slow_links.md").read_text("utf-8").replace("\\\n", "")
-    command = re.search(r"(?m)^jaxdist train \S+ (--recipe pre_training .*)", guide)[1]
+    command = re.search(r"(?m)^jaxdist train \S+ (--recipe one_bit .*)", guide)[1]
     words = re.sub(r"s3://|--workdir \S+", "", command).split()
     config = config_file.read(str(site_tuning.CONFIG), words)
 
-    _, measured = four_sites.settings(four_sites.LARGE)
-    for name in ("test_windows", "evaluate_every", "save_every"):
+    measured = four_sites.list_settings(four_sites.LARGE)[four_sites.SIMULATED]
+    for name in ("test_windows", "evaluate_every"):
         del measured[name]
-    rates = config.experiment.schedules["learning_rate"](np.arange(measured["steps"]))
-    assert rates.max() == pytest.approx(measured.pop("learning_rate"))
     assert {name: config.keywords[name] for name in measured} == measured

@@ -168,7 +168,7 @@ def test_a_command_without_what_it_needs_is_rejected(words, message, capsys):
 def test_a_slow_link_leads_to_the_recipes(network, is_slow, capsys):
     sizes = ["--model-bytes", "500e6", "--step-seconds", "0.2"]
     assert main.main(["advise", *sizes, "--network", network]) == 0
-    assert ("--recipe pre_training" in capsys.readouterr().out) == is_slow
+    assert ("--recipe one_bit" in capsys.readouterr().out) == is_slow
 
 
 def test_sites_that_differ_in_speed_on_a_slow_link_are_advised_not_to_wait(capsys):
