@@ -429,7 +429,7 @@ def test_another_metric_of_the_loss_is_harmless_and_another_loss_beside_it_is_no
     def with_metric(scale):
         def loss_fn(w, x, key):
             loss, _ = squared_error(w, x, key)
-            return (loss if scale == 1 else scale * loss), {"root": jnp.sqrt(loss)}
+            return (loss if scale == 1 else scale * loss), {"twice": 2 * loss}
 
         return make_experiment(task=make_task(loss_fn=loss_fn))
 
