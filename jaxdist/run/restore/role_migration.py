@@ -227,10 +227,10 @@ def _describe_migration(
     # Packed copies of the parameters were made from the stored weights.
     lost = [x.name for x in new_leaves if not x.is_value and "params" not in x.field]
     has_lost_buffer = any(x.array is None and x.name in lost for x in new_leaves)
-    kept = (
-        "The weights" if has_lost_buffer else "The weights and the state of what is still trained"
-    )
-    outcome = f"{kept} were kept"
+    if has_lost_buffer:
+        outcome = "The weights were kept"
+    else:
+        outcome = "The weights and the state of what is still trained were kept"
     if lost:
         outcome += f", but {_join_names(lost)} started from scratch"
 
