@@ -24,7 +24,7 @@ from jaxdist.run.config import command_line
 # parameters of that function are the options of the command.
 SELF_CONTAINED = (
     *("hand_written", "train_loop", "checkpoints"),
-    *("memory", "sharded_memory", "start_up", "short_runs"),
+    *("memory", "sharded_memory", "start_up", "short_runs", "link_rates"),
 )
 # These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks.convergence import curves
-from benchmarks.cross_site import link_model
+from benchmarks.cross_site.link_rates import FLOAT32_BITS, INT4_BITS, RECIPE, count_ring_bits
 from benchmarks.cross_site.real_sites import train_sites
 from benchmarks.cross_site.recipe_trials import format_losses
 from benchmarks.cross_site.site_tuning import CHOSEN, CONFIG, FOLDER, SITES, SMALL, Options, train
@@ -48,11 +48,10 @@ from jaxdist.utils.arguments import check_count
 LARGE = SMALL | {"layers": 5, "width": 128, "batch_size": 8, "steps": 5100, "test_windows": 1024}
 PLOT = ROOT / "docs" / "results" / "four_sites.svg"
 EVALUATIONS = 5
-RECIPE = "one_bit"
 SHARED_WITH_BASELINE = ("linear_decay", "decay_to", "embedding_rate", "embedding_momentum")
 BASELINE, COMPRESSED = "data parallelism, float32", "data parallelism, four bits"
 SIMULATED, REAL, ALONE = "four sites in one launch", "four real sites", "one site alone"
-RING_BITS = {BASELINE: link_model.FLOAT32_BITS, COMPRESSED: link_model.INT4_BITS, ALONE: 0}
+RING_BITS = {BASELINE: FLOAT32_BITS, COMPRESSED: INT4_BITS, ALONE: 0}
 Result = Mapping[str, Any]
 
 
@@ -93,7 +92,7 @@ def compute_ring_cost(
     >>> compute_ring_cost(10**6, 32, steps=10, step_seconds=1.0, megabits=48)
     Cost(seconds=[8.0, 16.0, 24.0, 32.0, 40.0], site_bytes=120000000.0)
     """
-    sent_bits = link_model.count_ring_bits(parameters, bits)
+    sent_bits = count_ring_bits(parameters, bits)
     each = max(step_seconds, SITES * sent_bits / (1e6 * megabits))
     seconds = np.linspace(0, steps * each, EVALUATIONS + 1)[1:]
     return Cost(seconds.tolist(), 2 * steps * sent_bits / 8)
@@ -117,20 +116,6 @@ def format_results(results: Mapping[str, Sequence[Result]], costs: Mapping[str, 
         else:
             cells += ["", "", ""]
         lines.append(f"| {' | '.join(cells)} |")
-    return "\n".join(lines)
-
-
-def format_rates(here: link_model.Training, period: int, delay: int) -> str:
-    """The table of the rates at which another way of training finishes first."""
-    small = link_model.compute_rates(here, period, delay)
-    large = link_model.compute_rates(link_model.describe_h100s(1e9), period, delay)
-    lines = [
-        "| computed rate of each site's own link | this model | 1B parameters, eight H100s a site |",
-        "|---|--:|--:|",
-    ]
-    for name in small:
-        rates = link_model.format_rate(small[name]), link_model.format_rate(large[name])
-        lines.append(f"| {name} | {' | '.join(rates)} |")
     return "\n".join(lines)
 
 
@@ -166,7 +151,6 @@ def measure(
     *,
     seeds: int = 3,
     small: bool = False,
-    simulate_sites: bool = True,
     megabits: float = 10.0,
     folder: Path = FOLDER,
     plot: Path = PLOT,
@@ -176,7 +160,6 @@ def measure(
     Args:
       seeds: their number; they begin at 1, because the tuning has used seed 0
       small: train the model of the tuning, which has 115,008 parameters
-      simulate_sites: also train the sites in one launch, with each seed
       megabits: the rate of the link, which the uploads and downloads of all sites share
       folder: keeps the finished runs
       plot: the .svg file of the plot
@@ -186,7 +169,7 @@ def measure(
         raise Refused(f"--megabits {megabits:g}: expected a positive rate; write --megabits 10")
     size = SMALL if small else LARGE
     settings = list_settings(size)
-    recipe = settings[SIMULATED] if simulate_sites else settings.pop(SIMULATED)
+    recipe = settings[SIMULATED]
 
     # The real sites come first, because they need root and an idle machine.
     on_link = recipe | {"save_every": recipe["evaluate_every"], "seed": 1, "megabits": megabits}
@@ -203,11 +186,9 @@ def measure(
     costs[REAL] = Cost(real["seconds"], real["site_bytes"])
     draw(results, costs, megabits, plot)
 
-    here = link_model.Training(parameters, step_seconds, real["seconds"][-1] / size["steps"])
     parts = [
         f"![Test loss against the time on a link of {megabits:g} Mbit/s](../results/{plot.name})",
         format_results(results, costs),
-        format_rates(here, recipe["period"], recipe["delay"]),
         f"A step of a real site took {step_seconds:.2f} s, and the sites trained for "
         f"{real['training_percent']:.0f} % of the time. "
         f"The corpus is that of Python {platform.python_version()}.",

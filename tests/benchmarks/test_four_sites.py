@@ -7,8 +7,8 @@ import re
 
 import pytest
 
-from benchmarks.cross_site import four_sites, link_model, real_sites, recipe_trials, site_tuning
-from benchmarks.harness import provenance
+from benchmarks.cross_site import four_sites, link_rates, real_sites, recipe_trials, site_tuning
+from benchmarks.harness import page, provenance
 from jaxdist.run.config import config_file, config_module
 
 
@@ -54,17 +54,38 @@ def test_runs_of_the_same_new_seeds_are_compared_and_none_is_repeated(tmp_path, 
     monkeypatch.setattr(four_sites, "train", train)
     monkeypatch.setattr(four_sites, "isolated", sites)
     monkeypatch.setattr(four_sites, "draw", lambda *_: None)
-    text = four_sites.measure(seeds=1, small=True, simulate_sites=False, folder=tmp_path)
-    assert seeds == [1] * 4
-    assert "in one launch" not in text
+    four_sites.measure(seeds=1, small=True, folder=tmp_path)
+    assert seeds == [1] * 5
 
     text = four_sites.measure(small=True, folder=tmp_path)
-    assert seeds[4:] == [2, 3] * 3 + [1, 2, 3]
+    assert seeds[5:] == [2, 3] * 4
     assert "| four sites in one launch | 3 | 2.060 (1.060–3.060) | 3.0 |" in text
     assert "| four real sites | 1 | 1.040 | 4.0 | 20 | 40 | measured |" in text
     # A site moves 1.2 MB in each of 1,200 steps, and the link carries the 19.2 Mbit that all four send.
     assert "| 2.000 (1.000–3.000) |  | 1,440 | 38 | computed |" in text
-    assert "| float32 gradients finish first above | 2.4 Mbit/s | 190 Gbit/s |" in text
+
+
+def test_each_rate_is_where_two_ways_of_training_take_equally_long():
+    parameters, step, period, delay = 3e6, 0.7, 6, 4
+
+    def time_sites(rate):
+        exchange = (1 + 3) * parameters / rate
+        return max(period * step, (period - delay) * step + exchange)
+
+    def time_ring(rate, bits):
+        return period * max(step, 6 * (parameters / 4) * bits / rate)
+
+    rates = link_rates.compute_rates(parameters, step, period=period, delay=delay)
+    float32, int4, hidden, single = rates.values()
+    for rate, bits in ((float32, 32), (int4, 4.5)):
+        assert time_ring(rate, bits) == pytest.approx(time_sites(rate))
+        assert time_ring(0.99 * rate, bits) > time_sites(0.99 * rate)
+    assert time_sites(0.99 * hidden) > time_sites(hidden) == pytest.approx(period * step)
+    assert time_sites(single) == pytest.approx(4 * period * step)
+
+
+def test_the_manual_has_the_rates_of_the_recipe():
+    assert link_rates.measure() in page.PAGE.read_text("utf-8")
 
 
 def test_data_parallelism_has_all_of_the_recipe_that_is_not_about_communication():
@@ -86,7 +107,7 @@ def test_data_parallelism_has_all_of_the_recipe_that_is_not_about_communication(
     }  # The warm-up is tuned for each side.
 
 
-@pytest.mark.parametrize("module", [four_sites, link_model, real_sites, recipe_trials])
+@pytest.mark.parametrize("module", [four_sites, link_rates, real_sites, recipe_trials])
 def test_the_examples_in_the_docstrings_hold(module):
     assert doctest.testmod(module).failed == 0
 
