@@ -109,18 +109,17 @@ def run_once(folder: Path, function: Callable[..., Any], options: Options) -> di
 
 
 def tune(folder: Path, size: Options) -> tuple[dict[str, Options], str]:
-    """Returns the best options of each side, and a table of all that were tried."""
-    before = run_once(folder, evaluate_pretrained, size | TUNING)["losses"][-1]
-    lines = ["| tuning | options | validation loss |", "|---|---|--:|"]
-    lines.append(f"| {PRETRAINED} | | {before:.3f} |")
-    best = {}
+    """Returns the best options of each side, and sentences that name them."""
+    best, lines = {}, []
     for side, candidates in CANDIDATES.items():
         losses = []
         for candidate in candidates:
             result = run_once(folder, train_together, size | TUNING | ALGORITHMS[side] | candidate)
             losses.append(result["losses"][-1])
-            lines.append(f"| {side} | `{format_flags(candidate)}` | {losses[-1]:.3f} |")
-        best[side] = ALGORITHMS[side] | candidates[np.nanargmin(losses)]
+            print(f"validation loss {losses[-1]:.3f}: {format_flags(candidate)}", file=sys.stderr)
+        winner = candidates[np.nanargmin(losses)]
+        best[side] = ALGORITHMS[side] | winner
+        lines.append(f"The best setting of {side} is `{format_flags(winner)}`.")
     return best, "\n".join(lines)
 
 
@@ -184,7 +183,7 @@ def measure(
 
     versions = four_texts.prepare(folder)
     size = {"model": model, "lora": 8, "context": context, "batch_size": batch_size, "steps": steps}
-    best, tuning_table = tune(folder, size)
+    best, settings = tune(folder, size)
 
     trials = [size | TESTING | {"seed": seed} for seed in range(1, seeds + 1)]
     confirmations = [confirm(folder, trial, best) for trial in trials]
@@ -199,4 +198,4 @@ def measure(
         f"The messages of a site had {sites['message_bytes'] / 1e6:.1f} MB in all. The texts are those of "
         f"Python {platform.python_version()}, {versions}."
     )
-    return "\n\n".join([format_losses(rows), format_seeds(confirmations), tuning_table, about])
+    return "\n\n".join([format_losses(rows), format_seeds(confirmations), settings, about])

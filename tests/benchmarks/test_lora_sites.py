@@ -63,8 +63,7 @@ def test_zero_seeds_are_rejected_before_the_tuning(tmp_path):
 
 
 def test_the_recipe_is_the_best_setting_on_the_page():
-    rows = re.findall(r"(?m)^\| four sites \| `(.*)` \| (\S+) \|$", page.PAGE.read_text("utf-8"))
-    best, _ = min(rows, key=lambda row: float(row[1]))
+    (best,) = re.findall("The best setting of four sites is `(.*)`", page.PAGE.read_text("utf-8"))
     config = config_module.load(lora_sites.CONFIG)
     rate = config.choose_learning_rate(
         "fine_tuning", "adamw", jd.options.LoRA(lora=8), 576, is_new=False
