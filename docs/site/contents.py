@@ -66,6 +66,7 @@ HEADINGS = {
         "docs/reference/run_folder": "",
         "docs/reference/model_reference": "",
         "docs/reference/data_reference": "",
+        "docs/reference/evaluation_reference": "",
         "docs/reference/language_model_reference": "",
         "docs/reference/sharding_reference": "",
         "docs/reference/results_reference": "",
@@ -87,6 +88,7 @@ HEADINGS = {
         "docs/evidence/benchmarks": "Benchmarks",
         "docs/evidence/studies": "Studies",
         "docs/evidence/published": "",
+        "docs/evidence/predictions": "Accuracy of predictions",
         "configs/README": "Results of the configs",
     },
     "Project": {
