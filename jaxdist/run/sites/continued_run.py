@@ -116,12 +116,12 @@ def restore_earlier_state(
         warn_in_first_process(earlier_training.describe_lost_progress(protocol.first_step))
         state = _drop_local_progress(workers, state, step)
         position = position._replace(rejoined=step)
-
-    if step > protocol.first_step:
+    elif step > protocol.first_step:
         context.log(
             f"the outer state of step {protocol.first_step:,} is in the checkpoint of step {step:,}, so this "
             "site keeps its own steps between them"
         )
+
     extra = protocol_setup.as_extra(position, protocol)
     extra |= {name: old_extra[name] for name in (STREAM, PRIVACY) if name in old_extra}
     return InitialState(state, step, Sums(began=step), "other run", extra)

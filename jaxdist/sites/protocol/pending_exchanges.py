@@ -232,8 +232,10 @@ def _suggest_delay(config: ProtocolConfig, busy_steps: float, longest_steps: flo
         return f"delay={delay} would be enough"
 
     spacing = max(math.ceil(DELAY_MARGIN * busy_steps), delay // config.fragments + 1)
-    period = spacing * config.fragments
-    fix = f"that needs more compression, or period={period} with delay={delay}"
+    shortest = spacing * config.fragments
+    candidates = range(shortest, 2 * shortest + 1, config.fragments)
+    period = next((x for x in candidates if config.steps % x == 0), shortest)
+    fix = f"all sites would need smaller messages, or at least period={period} with delay={delay}"
     if config.steps % period:
         fix += " and steps that this period divides"
-    return fix
+    return f"{fix}, which can raise the loss"

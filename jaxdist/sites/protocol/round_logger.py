@@ -60,6 +60,14 @@ class RoundLogger:
             is_new = site not in config.first_sites() and not self._get_totals(site).rounds
             self._log(f"step {step}: site {site} {'joins' if is_new else 'takes part again'}")
 
+        for update in record.deliveries:
+            is_too_short = update.steps and not update.weight and not record.is_void
+            if is_too_short and update.site == config.site:
+                self._log(
+                    f"step {step}: the update of this site is left out, because it has fewer steps than "
+                    "those of the others since it took over the global model"
+                )
+
     def note_round(self, number: int, record: Round) -> None:
         """Notes the newest round that this site has taken, and warns if its weight is unfairly small."""
         config = self._config

@@ -43,7 +43,9 @@ def loss(model, batch, key):
     return joint_jobs.loss(jnp.concatenate(model), batch, key)
 
 
-def train_run(folder, site, algorithm, steps, *, save_every=4, meaning=(), **options):
+def train_run(
+    folder, site, algorithm, steps, *, save_every=4, meaning=(), verbose=False, **options
+):
     experiment = joint_jobs.experiment(
         algorithm,
         steps=steps,
@@ -56,7 +58,7 @@ def train_run(folder, site, algorithm, steps, *, save_every=4, meaning=(), **opt
         init=lambda key: [jnp.zeros(1), jnp.zeros(1)], meaning=dict(meaning)
     )
     experiment = dataclasses.replace(experiment, task=task)
-    return np.ravel(jd.train(experiment, folder / str(site), verbose=False).model)
+    return np.ravel(jd.train(experiment, folder / str(site), verbose=verbose).model)
 
 
 def train_loop(folder, site, algorithm, steps, *, checkpoint=None, stop_at=99, keep=2, **options):
@@ -159,6 +161,25 @@ def test_another_delay_starts_from_the_global_model(tmp_path, before, after):
             tmp_path / "new", 0, make_algorithm(0.0, after), 16, sites=1, earlier=old, continue_at=8
         )
     np.testing.assert_array_equal(continued, model)
+
+
+def test_a_site_that_loses_its_steps_does_not_claim_to_keep_them(tmp_path, capsys):
+    old = tmp_path / "old"
+    train_run(old, 0, streaming(), 16, sites=1, save_every=9)
+    with pytest.warns(jd.ResultWarning, match="loses up to a period"):
+        train_run(
+            tmp_path / "new",
+            0,
+            streaming(delay=1),
+            16,
+            sites=1,
+            earlier=old,
+            continue_at=8,
+            verbose=True,
+        )
+    printed = "".join(capsys.readouterr())
+    assert "continuing from step 9" in printed
+    assert "keeps its own steps" not in printed
 
 
 def test_a_new_injected_learning_rate_replaces_that_of_the_checkpoint(tmp_path):

@@ -227,6 +227,33 @@ def test_a_site_that_waits_names_a_delay_with_which_it_does_not():
     assert not [line for line in lines(world, 0) if "delay" in line]
 
 
+def test_a_link_that_cannot_keep_up_gets_a_period_that_fits_the_steps():
+    def run(period, delay):
+        config = ProtocolConfig(0, 2, period, 90, pauses=(0.1, 0.5), delay=delay)
+        world = World(config, kind=OnSlowLink)
+        for site in world.sites:
+            site.step_seconds = 0.55
+            site.start()
+        return world.run()
+
+    advice = " ".join(lines(run(2, 1), 0))
+    ((period, delay),) = re.findall(
+        r"period=(\d+) with delay=(\d+), which can raise the loss", advice
+    )
+    assert 90 % int(period) == 0
+    assert longest_pause(run(int(period), int(delay)).sites[0]) < 0.1
+
+
+def test_a_returning_site_says_when_its_update_is_too_short_to_count():
+    world = started(3, 20, fragments=2, delay=3, wait_for_restart=False).run(10)
+    world.sites[1].start(after=9)
+    world.run()
+    updates = [x for record in world.history.values() for x in record.deliveries]
+    left_out = [x.site for x in updates if x.steps and not x.weight]
+    told = [site for site in range(3) for x in lines(world, site) if "has fewer steps" in x]
+    assert told == left_out != []
+
+
 @pytest.mark.parametrize("seconds", [20, 24])
 def test_a_site_that_pauses_and_then_compiles_is_not_taken_for_a_slow_link(seconds):
     world = started(2, 20, fragments=2, delay=2).run(seconds)
