@@ -24,7 +24,7 @@ from jaxdist.run.config import command_line
 # parameters of that function are the options of the command.
 SELF_CONTAINED = (
     *("hand_written", "train_loop", "checkpoints"),
-    *("memory", "sharded_memory", "start_up", "short_runs", "link_rates"),
+    *("memory", "sharded_memory", "start_up", "short_runs"),
 )
 # These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (
@@ -39,7 +39,7 @@ BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
 SCRIPTS = (
     *("overlap", "plan_against_published", "sharded_muon"),
     *("faulty_links", "relaysgd_quadratics", "results"),
-    *("site_recipes", "unequal_jobs", "elastic", "soak", "soak_sites"),
+    *("link_rates", "site_recipes", "unequal_jobs", "elastic", "soak", "soak_sites"),
     *("private_chats", "private_risks", "private_traffic"),
     *("flamby", "nanogpt", "niid_bench", "relaysgd", "spectral_gap"),
     *("sharding", "bucketing", "serial_tokenizing", "slow_process", "text_reading"),

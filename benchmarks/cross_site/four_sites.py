@@ -77,7 +77,7 @@ def list_settings(size: Options) -> dict[str, Options]:
     baseline["learning_rate"] *= SMALL["width"] / size["width"]
     return {
         BASELINE: baseline,
-        COMPRESSED: baseline | {"gradients": "unbiased_int4"},
+        COMPRESSED: baseline | {"compress": "unbiased_int4"},
         ALONE: baseline | {"workers": 1},
         SIMULATED: shared
         | {"recipe": RECIPE, "period": recipe["period"], "delay": recipe["delay"]},
@@ -92,7 +92,7 @@ def compute_ring_cost(
     >>> compute_ring_cost(10**6, 32, steps=10, step_seconds=1.0, megabits=48)
     Cost(seconds=[8.0, 16.0, 24.0, 32.0, 40.0], site_bytes=120000000.0)
     """
-    sent_bits = count_ring_bits(parameters, bits)
+    sent_bits = count_ring_bits(parameters, bits, SITES)
     each = max(step_seconds, SITES * sent_bits / (1e6 * megabits))
     seconds = np.linspace(0, steps * each, EVALUATIONS + 1)[1:]
     return Cost(seconds.tolist(), 2 * steps * sent_bits / 8)

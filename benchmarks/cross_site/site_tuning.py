@@ -6,7 +6,6 @@ Four workers train the smallest Llama of configs/language_model.py on the source
 library. Finished runs are kept in `runs/four_sites`, so a stopped command continues where it was.
 """
 
-import dataclasses
 import itertools
 import json
 import math
@@ -72,15 +71,12 @@ def corpus() -> dict[str, tuple[str, ...]]:
     return {"train": train, "validation": tuple(files[::20]), "test": tuple(files[10::20])}
 
 
-def train(
-    *, held_out: str, workers: int = SITES, gradients: str = "none", **options: Any
-) -> dict[str, Any]:
+def train(*, held_out: str, workers: int = SITES, **options: Any) -> dict[str, Any]:
     """Trains the config on the corpus, and returns the result of `train_experiment`.
 
     Args:
       held_out: the part of the corpus to evaluate on.
       workers: their number; a single one has only the files of the first site.
-      gradients: the compressor of data parallelism.
       **options: of the config. Without `evaluate_every`, only the last step is evaluated.
     """
     files = corpus()
@@ -88,21 +84,22 @@ def train(
     experiment = make_experiment(
         file=train_files, held_out=files[held_out], workers=workers, **options
     )
-    if compressor := COMPRESSORS[gradients]:
-        algorithm = jd.all_reduce(experiment.algorithm.inner, compressor=compressor)
-        experiment = dataclasses.replace(experiment, algorithm=algorithm)
     return train_experiment(experiment, options.get("evaluate_every", experiment.steps))
 
 
 def make_experiment(**options: Any) -> jd.Experiment:
     """The experiment of the config, in which the workers compute what sites would."""
+    config = config_module.load(CONFIG)
+    if options.get("method") == "all_reduce":
+        return config.experiment(**options)
+
     # Sites read each other's messages, and do not compress the mean again.
     gathered = {
         "unbiased_int4": jd.compress.int4()._replace(route="gather"),
         "sign": jd.compress.error_feedback(jd.compress.sign()._replace(route="gather")),
     }
     with mock.patch.dict(COMPRESSORS, gathered):
-        return config_module.load(CONFIG).experiment(**options)
+        return config.experiment(**options)
 
 
 def train_experiment(made: jd.Experiment, evaluate_every: int) -> dict[str, Any]:

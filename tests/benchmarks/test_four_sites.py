@@ -65,27 +65,28 @@ def test_runs_of_the_same_new_seeds_are_compared_and_none_is_repeated(tmp_path, 
     assert "| 2.000 (1.000–3.000) |  | 1,440 | 38 | computed |" in text
 
 
-def test_each_rate_is_where_two_ways_of_training_take_equally_long():
+@pytest.mark.parametrize("sites", [2, 4, 9])
+def test_each_rate_is_where_two_ways_of_training_take_equally_long(sites):
     parameters, step, period, delay = 3e6, 0.7, 6, 4
 
     def time_sites(rate):
-        exchange = (1 + 3) * parameters / rate
+        exchange = parameters / rate + (sites - 1) * parameters / rate
         return max(period * step, (period - delay) * step + exchange)
 
     def time_ring(rate, bits):
-        return period * max(step, 6 * (parameters / 4) * bits / rate)
+        return period * max(step, 2 * (sites - 1) * (parameters / sites) * bits / rate)
 
-    rates = link_rates.compute_rates(parameters, step, period=period, delay=delay)
+    rates = link_rates.compute_rates(parameters, step, sites=sites, period=period, delay=delay)
     float32, int4, hidden, single = rates.values()
     for rate, bits in ((float32, 32), (int4, 4.5)):
         assert time_ring(rate, bits) == pytest.approx(time_sites(rate))
         assert time_ring(0.99 * rate, bits) > time_sites(0.99 * rate)
     assert time_sites(0.99 * hidden) > time_sites(hidden) == pytest.approx(period * step)
-    assert time_sites(single) == pytest.approx(4 * period * step)
+    assert time_sites(single) == pytest.approx(sites * period * step)
 
 
 def test_the_manual_has_the_rates_of_the_recipe():
-    assert link_rates.measure() in page.PAGE.read_text("utf-8")
+    assert link_rates.format_rates() in page.PAGE.read_text("utf-8")
 
 
 def test_data_parallelism_has_all_of_the_recipe_that_is_not_about_communication():
@@ -113,15 +114,20 @@ def test_the_examples_in_the_docstrings_hold(module):
 
 
 @pytest.mark.medium
-def test_the_guide_has_the_options_of_the_benchmark(tmp_path, monkeypatch, standard_promotion):
+@pytest.mark.parametrize(
+    ("row", "flag"), [(four_sites.SIMULATED, "--sites"), (four_sites.COMPRESSED, "all_reduce")]
+)
+def test_the_guide_has_the_options_of_the_benchmark(
+    row, flag, tmp_path, monkeypatch, standard_promotion
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "corpus.txt").write_text(str(list(range(5000))))
     guide = (four_sites.ROOT / "docs/sites/slow_links.md").read_text("utf-8").replace("\\\n", "")
-    command = re.search(r"(?m)^jaxdist train \S+ (--recipe one_bit .*)", guide)[1]
+    command = re.search(rf"(?m)^jaxdist train \S+ (--recipe one_bit .*{flag} .*)", guide)[1]
     words = re.sub(r"s3://|--workdir \S+", "", command).split()
     config = config_file.read(str(site_tuning.CONFIG), words)
 
-    measured = four_sites.list_settings(four_sites.LARGE)[four_sites.SIMULATED]
+    measured = four_sites.list_settings(four_sites.LARGE)[row]
     for name in ("test_windows", "evaluate_every"):
         del measured[name]
     assert {name: config.keywords[name] for name in measured} == measured

@@ -195,6 +195,25 @@ def test_the_rate_of_the_recipe_for_lora_is_not_used_for_all_weights(files):
     assert experiment.task.read[0] == "fine_tuning: diloco, period 30, adamw, learning rate 5e-05"
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("options", "compress"),
+    [
+        ({"compress": "int8"}, "int8"),
+        ({"recipe": "one_bit", "compress": "unbiased_int4"}, "unbiased_int4"),
+        ({"recipe": "one_bit", "compress": "none"}, "none"),
+        ({"recipe": "pre_training"}, "none"),
+    ],
+)
+def test_data_parallelism_compresses_by_the_flag_and_not_by_the_recipe(files, options, compress):
+    with mock.patch.object(jd, "all_reduce", wraps=jd.all_reduce) as all_reduce:
+        experiment = CONFIG.experiment(**files, from_scratch=True, method="all_reduce", **options)
+    assert (
+        all_reduce.call_args.kwargs["compressor"] is jd.options.DiLoCo(compress=compress).compressor
+    )
+    assert ("without compression" in experiment.task.read[0]) == (compress == "none")
+
+
 def test_a_linear_decay_follows_the_warm_up():
     schedule = jd.options.Schedule(warmup=0.2, decay_to=0.2)
     rates = CONFIG.make_linear_schedule(schedule, 1.0, 10)(np.arange(11, dtype=np.float32))
