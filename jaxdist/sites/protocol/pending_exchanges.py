@@ -233,7 +233,8 @@ def _suggest_delay(config: ProtocolConfig, busy_steps: float, longest_steps: flo
 
     spacing = max(math.ceil(DELAY_MARGIN * busy_steps), delay // config.fragments + 1)
     shortest = spacing * config.fragments
-    candidates = range(shortest, 2 * shortest + 1, config.fragments)
+    longest = min(2 * shortest, config.steps)
+    candidates = range(shortest, longest + 1, config.fragments)
     period = next((x for x in candidates if config.steps % x == 0), shortest)
     fix = f"all sites would need smaller messages, or at least period={period} with delay={delay}"
     if config.steps % period:
