@@ -24,14 +24,6 @@ STORED = Path(__file__).with_name("interface")
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def public(module: types.ModuleType) -> list[str]:
-    """The names that a module lists: its `__all__`, or else what a package imports as `NAME as NAME`."""
-    if hasattr(module, "__all__"):
-        return sorted(module.__all__)
-    text = Path(str(module.__file__)).read_text("utf-8")
-    return sorted({*re.findall(r"\b(\w+) as \1\b", text)})
-
-
 def arguments(value: Any) -> list[Any]:
     """Name, kind and default of every argument; defaults that are no plain values count as given."""
     if isinstance(value, types.GenericAlias):  # Only some releases of Python give it a signature.
@@ -56,7 +48,7 @@ def arguments(value: Any) -> list[Any]:
 def walk(path: str, value: Any, listed: dict[str, Any]) -> dict[str, Any]:
     """Adds a public name and all below it: those of a module, the fields of a class, the keys of a dict."""
     if isinstance(value, types.ModuleType):
-        for name in public(value):
+        for name in sorted(getattr(value, "__all__", ())):
             below = getattr(value, name)
             if not isinstance(below, types.ModuleType) or below.__name__.startswith("jaxdist"):
                 walk(f"{path}.{name}", below, listed)

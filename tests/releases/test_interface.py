@@ -7,7 +7,7 @@ import types
 from typing import Any, NamedTuple
 
 import pytest
-from interface import STORED, interface, public, walk
+from interface import STORED, interface, walk
 from reference import api
 
 import jaxdist as jd
@@ -148,9 +148,8 @@ def test_every_module_that_users_reach_lists_its_public_names():
     modules = dict(api.public_modules("jd", jd))
     assert len(modules) > 40
     for path, module in modules.items():
-        assert hasattr(module, "__all__") or hasattr(module, "__path__"), f"{path} needs __all__"
-        assert public(module) == api.exported(module) != []
-        assert all(hasattr(module, name) for name in public(module))
+        assert getattr(module, "__all__", None), f"{path} needs __all__"
+        assert all(hasattr(module, name) for name in module.__all__)
 
 
 def test_a_helper_is_not_recorded():

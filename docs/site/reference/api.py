@@ -5,7 +5,6 @@ import functools
 import inspect
 import re
 from collections.abc import Iterator
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -49,11 +48,8 @@ def public_modules(path: str, module: ModuleType) -> Iterator[tuple[str, ModuleT
 
 
 def exported(module: ModuleType) -> list[str]:
-    """The public names of a module: its `__all__`, or else what a package imports as `NAME as NAME`."""
-    if hasattr(module, "__all__"):
-        return sorted(module.__all__)
-    text = Path(inspect.getfile(module)).read_text("utf-8")
-    return sorted({*re.findall(r"\b(\w+) as \1\b", text)})
+    """The public names of a module."""
+    return sorted(module.__all__)
 
 
 def members(module: ModuleType) -> dict[str, Any]:
@@ -120,7 +116,8 @@ def index(modules: dict[str, ModuleType]) -> str:
     ]
     return f"""# API
 
-All names are reached through `import jaxdist as jd`. These pages show the same text as `help(jd.execute)`.
+All names are reached through `import jaxdist as jd`, or as in `from jaxdist import metrics`.
+These pages show the same text as `help(jd.execute)`.
 The {len(essentials)} names that most programs need come first. Start with {link("jd.Experiment")} and
 {link("jd.train")}, and use {link("jd.execute")} only if you need your own loop.
 
