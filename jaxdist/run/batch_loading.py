@@ -9,10 +9,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist import data
 from jaxdist.data import aligned_arrays
 from jaxdist.data.adapters.source_stream import SourceStream
 from jaxdist.data.parallel.mapping import MappedStream
+from jaxdist.data.process_local import ProcessLocal
+from jaxdist.data.stream import Stream
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
@@ -90,7 +91,7 @@ def resumed_batch(
 @contextlib.contextmanager
 def close_loaders(stream: Any) -> Iterator[None]:
     """Ends the worker processes of a stream's DataLoaders after the block."""
-    while isinstance(stream, data.ProcessLocal | MappedStream):
+    while isinstance(stream, ProcessLocal | MappedStream):
         stream = stream.stream
     try:
         yield
@@ -105,7 +106,7 @@ def batches_of(stream: Any, steps: range, **only: Any) -> list[tuple[range, PyTr
     Steps whose batches differ in shape cannot run as one call, so each of them gets its own entry. `only` is
     the result of `local_only`.
     """
-    if len(steps) > 1 and isinstance(stream, data.Stream):
+    if len(steps) > 1 and isinstance(stream, Stream):
         return [(steps, stream.batches(steps[0], len(steps), **only))]
     if len(steps) == 1:
         return [(steps, stream.batch(steps[0], **only))]

@@ -9,10 +9,11 @@ from typing import Any, Generic, Literal
 import jax
 from jax.sharding import Mesh
 
-from jaxdist import data, limits
+from jaxdist import limits
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.checkpoint.retention import Keep, check_keep
-from jaxdist.data import ProcessLocal
+from jaxdist.data.process_local import ProcessLocal
+from jaxdist.data.stream import Stream
 from jaxdist.deprecated import keep_arguments
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
@@ -392,7 +393,7 @@ def _check_resident(stream: Any) -> None:
     Raises:
       Refused: the stream is not a `jd.data.Stream`, or its examples have integers that need 64 bits.
     """
-    if not isinstance(stream, data.Stream):
+    if not isinstance(stream, Stream):
         raise Refused(
             f"resident=True and the stream is a {type(stream).__name__}: expected a jd.data.Stream; "
             "write resident=False"

@@ -9,8 +9,10 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist import data, limits
+from jaxdist import limits
+from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.record_stream import RecordStream
+from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.run.experiment import Experiment
 from jaxdist.sites.settings import Agreed
@@ -81,15 +83,15 @@ def stream_of(stream: Any, mine: range) -> Any:
     Only their rows are read if the stream supports that.
 
     >>> import numpy as np
-    >>> stream = data.Stream(np.arange(4), [[0], [1], [2], [3]], batch_size=1, seed=0)
+    >>> stream = Stream(np.arange(4), [[0], [1], [2], [3]], batch_size=1, seed=0)
     >>> stream_of(stream, range(2, 4)).batch(0).tolist()
     [[2], [3]]
     """
-    if isinstance(stream, data.ProcessLocal):  # This stream has only the rows of this site anyway.
+    if isinstance(stream, ProcessLocal):  # This stream has only the rows of this site anyway.
         return dataclasses.replace(stream, workers=len(mine))
     if isinstance(stream, RecordStream):
         return dataclasses.replace(stream, order=stream_of(stream.order, mine))
-    if type(stream) is data.Stream:
+    if type(stream) is Stream:
         shards = stream.visit or (lambda step: range(len(stream.shards)))
         return dataclasses.replace(stream, visit=lambda step: shards(step)[mine.start : mine.stop])
     keywords = inspect.signature(stream.batch).parameters
@@ -138,7 +140,7 @@ def _of_workers(evaluation: Evaluation, mine: range) -> Evaluation:
 def is_fitted(experiment: Experiment) -> bool:
     """Whether this is a site with data of its own, whose task fits its inputs to those of all sites."""
     task = experiment.task
-    has_own_data = isinstance(task.stream, data.ProcessLocal) or _continues_alone(experiment)
+    has_own_data = isinstance(task.stream, ProcessLocal) or _continues_alone(experiment)
     return experiment.joint is not None and has_own_data and task.for_site is not None
 
 

@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from jaxdist.algorithms.base import Algorithm
-from jaxdist.data import Stream
+from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
 from jaxdist.utils.result_warnings import warn

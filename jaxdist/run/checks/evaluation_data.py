@@ -9,11 +9,11 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist.data import Stream, check_batch
 from jaxdist.data.adapters import loader_overlap
 from jaxdist.data.adapters.source_stream import SourceStream
-from jaxdist.data.checks import LABELS, describe_non_finite
+from jaxdist.data.checks import LABELS, check_batch, describe_non_finite
 from jaxdist.data.split_names import name_folder_split
+from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.run.checks.task import Checked
 from jaxdist.tasks import overlap

@@ -10,8 +10,8 @@ from functools import partial
 import jax
 import numpy as np
 
-from jaxdist.data import Stream
 from jaxdist.data.batches import convert_tensors
+from jaxdist.data.stream import Stream
 from jaxdist.run.checks import evaluation_data
 from jaxdist.run.checks.evaluation_data import Arrays
 from jaxdist.run.checks.task import Checked

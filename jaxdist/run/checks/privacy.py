@@ -6,8 +6,9 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist import data
+from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.record_stream import RecordStream, as_records
+from jaxdist.data.stream import Stream
 from jaxdist.dp_sgd import sampling
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
@@ -46,7 +47,7 @@ def records_of(stream: Any) -> RecordStream:
 
 
 def _unwrap(stream: Any) -> Any:
-    return stream.stream if isinstance(stream, data.ProcessLocal) else stream
+    return stream.stream if isinstance(stream, ProcessLocal) else stream
 
 
 def _of_task(experiment: Any) -> Iterator[str]:
@@ -55,7 +56,7 @@ def _of_task(experiment: Any) -> Iterator[str]:
     is_whole = joint is None or joint.workers is None
     if task.not_private:
         yield f"this task: {task.not_private}"
-    if type(stream) not in (data.Stream, RecordStream):
+    if type(stream) not in (Stream, RecordStream):
         yield (
             f"a {type(stream).__name__}, from which single records cannot be sampled; write "
             "jd.data.Stream(examples, shards, batch_size=..., seed=0) with one record in each example"
@@ -97,7 +98,7 @@ def _of_site(experiment: Any) -> Iterator[str]:
         yield "Task.for_site, which sends exact summaries of the data; give all sites a declared encoding"
 
 
-def _check_records(stream: data.Stream, delta: float) -> None:
+def _check_records(stream: Stream, delta: float) -> None:
     rows = np.concatenate(sampling.list_shards(stream))
     if (counts := np.bincount(rows)).max() > 1:
         raise Refused(
@@ -111,7 +112,7 @@ def _check_records(stream: data.Stream, delta: float) -> None:
         )
 
 
-def check_finite(stream: data.Stream) -> None:
+def check_finite(stream: Stream) -> None:
     """Rejects a NaN before the training, because an error at the step that samples it would be observable."""
     rows = np.concatenate(sampling.list_shards(stream))
     for path, x in jax.tree.leaves_with_path(stream.examples):

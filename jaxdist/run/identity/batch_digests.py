@@ -7,7 +7,7 @@ from typing import Any
 
 import jax
 
-from jaxdist.data import Stream
+from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.run.batch_loading import is_streaming
 from jaxdist.run.experiment import Experiment

@@ -13,7 +13,8 @@ import jax
 import numpy as np
 
 from jaxdist.adapter.split_model import split
-from jaxdist.data import ProcessLocal, Stream
+from jaxdist.data.process_local import ProcessLocal
+from jaxdist.data.stream import Stream
 from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.jaxprs import digests
 from jaxdist.run.checks.task import Checked

@@ -10,7 +10,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from jaxdist.data import ProcessLocal
+from jaxdist.data.process_local import ProcessLocal
 from jaxdist.errors import Refused
 from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-from jaxdist import data
 from jaxdist.adapter.split_model import get_trained_part
+from jaxdist.data.stream import Stream
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import jaxpr_flops
 from jaxdist.jaxprs.questions import Answer, has_unbounded_time
@@ -61,7 +61,7 @@ def default_steps_per_call(
       stream: the stream of batches.
       batch: the batch of one step.
     """
-    max_steps = MAX_STEPS_PER_CALL if isinstance(stream, data.Stream) else MAX_STEPS_OF_ANY_STREAM
+    max_steps = MAX_STEPS_PER_CALL if isinstance(stream, Stream) else MAX_STEPS_OF_ANY_STREAM
     batch_bytes = sum(x.nbytes for x in jax.tree.leaves(batch))
     max_batches = BYTES // max(batch_bytes, 1)
 

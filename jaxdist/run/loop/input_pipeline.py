@@ -11,9 +11,10 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
-from jaxdist import data
 from jaxdist.algorithms.base import MeanUpdate
 from jaxdist.data import aligned_arrays
+from jaxdist.data.prefetching import prefetch
+from jaxdist.data.stream import Stream
 from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
@@ -96,7 +97,7 @@ def batches(
 
     # Only the transfer of indices is prefetched. The gather is a program, and all processes must start their
     # programs in the same order, which a second thread cannot guarantee.
-    with data.prefetch(partial(load, put_indices), 0) as placed:
+    with prefetch(partial(load, put_indices), 0) as placed:
         parts = itertools.chain.from_iterable(placed)
         yield ((steps, gather(examples, indices, indices.sharding)) for steps, indices in parts)
 
@@ -220,7 +221,7 @@ def _add_steps_axis(sharding: Any, leading: int) -> NamedSharding:
     return NamedSharding(sharding.mesh, PartitionSpec(*[None] * leading, *sharding.spec))
 
 
-def replicate(stream: data.Stream, trainer: Trainer) -> PyTree:
+def replicate(stream: Stream, trainer: Trainer) -> PyTree:
     """Copies all examples of a stream to every device."""
     sharding = NamedSharding(trainer.mesh, PartitionSpec())
     # With several processes, device_put would first compare the arrays of all.

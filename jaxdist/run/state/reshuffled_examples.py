@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.data import Stream
+from jaxdist.data.stream import Stream
 
 
 def describe_reshuffling(old: Any, new: Any, step: int) -> str:
