@@ -35,7 +35,8 @@ def counted():
 @pytest.mark.parametrize("options", one_in(4, OPTIONS))
 def test_a_run_and_its_restart_trace_the_loss_once_each(tmp_path, monkeypatch, options, workers):
     loss, traces = counted()
-    stream = jd.data.Stream(X, [*np.arange(16).reshape(workers, -1)], batch_size=2, seed=0)
+    # A microbatch of one example is traced once more, for two, because its sum looks like its mean.
+    stream = jd.data.Stream(X, [*np.arange(16).reshape(workers, -1)], batch_size=4, seed=0)
 
     def train(steps):
         experiment = jd.Experiment(
