@@ -1,8 +1,8 @@
 """Measures the speed of jaxdist: `python -m benchmarks`, or a single benchmark by name.
 
-python -m benchmarks                                  # all but those by request; renews their tables
+python -m benchmarks                                  # those that are marked with *; renews their tables
 python -m benchmarks hand_written                     # one, printed
-python -m benchmarks hand_written --write             # and written into docs/evidence/benchmarks.md
+python -m benchmarks hand_written --write             # renews its table in docs/evidence/benchmarks.md
 python -m benchmarks hand_written --batches 32        # one row
 python -m benchmarks hand_written --help              # its options
 """
@@ -61,7 +61,8 @@ def list_benchmarks() -> str:
         for file in files:
             if file.parent == topic:
                 docstring = ast.get_docstring(ast.parse(file.read_text("utf-8"))) or ""
-                lines.append(f"  {file.stem:<24}{docstring.splitlines()[0]}")
+                mark = "*" if file.stem in SELF_CONTAINED else " "
+                lines.append(f"{mark} {file.stem:<24}{docstring.splitlines()[0]}")
     return "\n".join(lines)
 
 
@@ -103,10 +104,13 @@ def main() -> int:
             print(f"benchmarks: {error}", file=sys.stderr)
             return 2
         return 0
-    if name:
+    if name in command_line.HELP:
         print(inspect.getdoc(sys.modules[__name__]))
         print(list_benchmarks())
-        return 0 if name in command_line.HELP else 2
+        return 0
+    if name:
+        print(f"benchmarks: there is no benchmark {name!r}; --help lists them", file=sys.stderr)
+        return 2
     from benchmarks.harness import page
 
     # Each in a process of its own, because the number of simulated devices is fixed at the first use.

@@ -47,7 +47,7 @@ def test_a_benchmark_without_a_table_prints_and_rejects_write_at_once(monkeypatc
 def test_the_help_lists_every_file_that_can_be_run(monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["benchmarks", "--help"])
     assert main() == 0
-    listed = re.findall(r"(?m)^  (\w+) +\S", capsys.readouterr().out)
+    listed = re.findall(r"(?m)^[ *] (\w+) +\S", capsys.readouterr().out)
     runnable = [
         file.stem
         for file in (page.PAGE.parents[2] / "benchmarks").glob("*/*.py")
@@ -55,6 +55,13 @@ def test_the_help_lists_every_file_that_can_be_run(monkeypatch, capsys):
         and re.search(r"(?m)^(def measure\(|if __name__)", file.read_text("utf-8"))
     ]
     assert sorted(listed) == sorted(runnable)
+
+
+def test_an_unknown_name_gets_one_line(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "link_rate"])
+    assert main() == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "no benchmark 'link_rate'" in line
 
 
 def test_a_script_gets_its_options(monkeypatch, capsys):
