@@ -153,7 +153,8 @@ def _lower_plain_jit(
     loss_fn: Any, params: Any, tokens: Any, devices: Sequence[Any], *, tuned: bool
 ) -> Any:
     """Data parallelism in plain JAX: the rows are split, and XLA places the all-reduces."""
-    mesh = Mesh(devices, ("rows",))
+    # `choose_options` would take an axis of another name for one that splits the parameters.
+    mesh = Mesh(devices, (jd.worker.AXIS,))
     replicated = NamedSharding(mesh, PartitionSpec())
 
     def step(params: Any, state: Any, tokens: jax.Array) -> Any:
@@ -163,7 +164,7 @@ def _lower_plain_jit(
 
     jitted = jax.jit(
         step,
-        in_shardings=(replicated, replicated, NamedSharding(mesh, PartitionSpec("rows"))),
+        in_shardings=(replicated, replicated, NamedSharding(mesh, PartitionSpec(jd.worker.AXIS))),
         out_shardings=replicated,
         donate_argnums=(0, 1),
         compiler_options=compiler_options.choose_options(jd.Execution(), mesh) if tuned else None,

@@ -30,4 +30,6 @@ def test_fsdp_hides_nine_tenths_of_its_bytes_with_little_more_memory():
 
 
 def test_all_reduce_overlaps_as_much_as_plain_jit():
-    assert read("all_reduce").exposed_share <= read("plain_jit", tuned=False).exposed_share
+    untuned = read("plain_jit", tuned=False)
+    assert read("all_reduce").exposed_share <= untuned.exposed_share
+    assert read("plain_jit").exposed_share < untuned.exposed_share  # The baseline gets all options.
