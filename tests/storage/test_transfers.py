@@ -10,9 +10,23 @@ from stand_ins import object_stores
 from jaxdist.storage import paths, transfers
 
 
+def await_two_objects(method, waits):
+    """A fault that holds requests back until two objects were asked for, however often each is repeated."""
+    objects = set()
+    have_both_come = threading.Event()
+
+    def fault(environ):
+        if environ["REQUEST_METHOD"] == method and "list" not in environ["QUERY_STRING"]:
+            objects.add(environ["PATH_INFO"])
+            if len(objects) == 2:
+                have_both_come.set()
+            waits.append(have_both_come.wait(timeout=20))
+
+    return fault
+
+
 @pytest.mark.medium
 def test_files_are_copied_at_the_same_time(tmp_path):
-    """The store answers no request for an object before another one has come."""
     traffic = object_stores.Traffic()
     contents = {"a/x": b"first", "b": b"second"}
     for name, content in contents.items():
@@ -24,14 +38,10 @@ def test_files_are_copied_at_the_same_time(tmp_path):
             ("PUT", lambda: transfers.upload(tmp_path, folder, contents)),
             ("GET", lambda: transfers.download(folder, tmp_path / "back", contents)),
         ):
-            together = threading.Barrier(2, timeout=30)
-
-            def fault(environ, method=method, together=together):
-                if environ["REQUEST_METHOD"] == method and "list" not in environ["QUERY_STRING"]:
-                    together.wait()
-
-            traffic.fault = fault
+            waits = []
+            traffic.fault = await_two_objects(method, waits)
             copy()
+            assert set(waits) == {True}
     assert {name: (tmp_path / "back" / name).read_bytes() for name in contents} == contents
 
 
