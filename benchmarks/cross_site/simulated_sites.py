@@ -7,7 +7,7 @@ The first rows have the settings of `python -m benchmarks sites`, which measures
 The others assume 8 billion parameters, one-bit messages, steps of 6 s, and for each site 100 Mbit/s with 50
 ms a request. Traffic is that of one site in one period.
 
-The simulation counts up to 12 % more bytes than the real runs, and about as many requests. The rows with a
+The simulation counts up to 17 % more bytes than the real runs, and about as many requests. The rows with a
 delay stream two fragments. The simulation leaves out computation, limits of the store, cleanup and snapshots,
 and gives a site one process. A snapshot of the large model has 64 GB with outer momentum, which the sites
 divide among them.
