@@ -4,12 +4,23 @@ from collections.abc import Callable
 
 import jax.numpy as jnp
 
-from jaxdist.compress.base import Compressor, contractive
-from jaxdist.compress.chunked import chunked_top_k
-from jaxdist.compress.feedback import Feedback, PowerSGD, ef21, error_feedback, power_sgd
-from jaxdist.compress.quantize import cast, int4, int8, qsgd, ternary
-from jaxdist.compress.sign import sign
-from jaxdist.compress.sparsify import dct_top_k, random_k, top_k
+from jaxdist.compress.base import Compressor as Compressor
+from jaxdist.compress.base import contractive as contractive
+from jaxdist.compress.chunked import chunked_top_k as chunked_top_k
+from jaxdist.compress.feedback import Feedback as Feedback
+from jaxdist.compress.feedback import PowerSGD as PowerSGD
+from jaxdist.compress.feedback import ef21 as ef21
+from jaxdist.compress.feedback import error_feedback as error_feedback
+from jaxdist.compress.feedback import power_sgd as power_sgd
+from jaxdist.compress.quantize import cast as cast
+from jaxdist.compress.quantize import int4 as int4
+from jaxdist.compress.quantize import int8 as int8
+from jaxdist.compress.quantize import qsgd as qsgd
+from jaxdist.compress.quantize import ternary as ternary
+from jaxdist.compress.sign import sign as sign
+from jaxdist.compress.sparsify import dct_top_k as dct_top_k
+from jaxdist.compress.sparsify import random_k as random_k
+from jaxdist.compress.sparsify import top_k as top_k
 
 __all__ = [
     "Compressor",

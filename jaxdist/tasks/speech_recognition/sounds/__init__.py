@@ -1,11 +1,14 @@
 """Speech recordings with their transcripts: read from disk, and packed into windows of one length."""
 
-from jaxdist.tasks.speech_recognition.sounds.asterisk import asterisk
-from jaxdist.tasks.speech_recognition.sounds.folder import load
-from jaxdist.tasks.speech_recognition.sounds.recordings import Recordings, held_out, shards
-from jaxdist.tasks.speech_recognition.sounds.stream import SoundStream, held_out_windows
-from jaxdist.tasks.speech_recognition.sounds.transcribing import transcripts
-from jaxdist.tasks.speech_recognition.sounds.windows import Window
+from jaxdist.tasks.speech_recognition.sounds.asterisk import asterisk as asterisk
+from jaxdist.tasks.speech_recognition.sounds.folder import load as load
+from jaxdist.tasks.speech_recognition.sounds.recordings import Recordings as Recordings
+from jaxdist.tasks.speech_recognition.sounds.recordings import held_out as held_out
+from jaxdist.tasks.speech_recognition.sounds.recordings import shards as shards
+from jaxdist.tasks.speech_recognition.sounds.stream import SoundStream as SoundStream
+from jaxdist.tasks.speech_recognition.sounds.stream import held_out_windows as held_out_windows
+from jaxdist.tasks.speech_recognition.sounds.transcribing import transcripts as transcripts
+from jaxdist.tasks.speech_recognition.sounds.windows import Window as Window
 
 __all__ = [
     "Recordings",
