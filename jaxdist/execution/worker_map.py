@@ -22,6 +22,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.errors import NotFinite
 from jaxdist.execution.rewrites import (
     cpu_products,
+    flattened_shards,
     overlap_exchange,
     product_algorithms,
     rewriter,
@@ -132,6 +133,8 @@ def over_workers(
             passes.append(cpu_products.arrange_products)
         if tuned and lacks_bfloat16(device):
             passes.append(partial(product_algorithms.warn_of_bfloat16, device))
+        if spread:
+            passes.append(partial(flattened_shards.warn_of_gather, layouts))
         if pairs_exchange:
             passes.append(overlap_exchange.pair_with_loops)
         one_device = rewriter.apply_rewrites(

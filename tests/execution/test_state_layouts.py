@@ -147,6 +147,27 @@ def test_an_optimizer_that_flattens_a_sharded_array_gets_a_warning():
         trainer.lower(params, np.ones((2, 4), np.float32))
 
 
+def test_flattening_after_a_constraint_on_the_columns_gets_a_warning():
+    def flatten_columns(x, _):
+        return (
+            jax.lax.with_sharding_constraint(x, P(None, "fsdp")).ravel().cumsum().reshape(x.shape)
+        )
+
+    optimizer = optax.stateless_with_tree_map(flatten_columns)
+    trainer = trainer_of(jd.all_reduce(optimizer), 2, fsdp=4)
+    with pytest.warns(UserWarning, match=r"\(4096, 8192\), as x.ravel"):
+        trainer.lower([shape(4096, 8192)], np.ones((2, 4), np.float32))
+
+
+@pytest.mark.parametrize("workers", [2, 4], ids=["one worker a group", "two workers a group"])
+def test_chunks_as_wide_as_a_parameter_are_flattened_without_a_warning(workers, recwarn):
+    algorithm = jd.all_reduce(SGD, compressor=jd.compress.chunked_top_k(64, chunk=8192))
+    mesh = Mesh(np.reshape(jax.devices(), (2, 4)), ("worker", "fsdp"))
+    trainer = jd.execute(algorithm, loss, workers=workers, mesh=mesh)
+    trainer.lower([shape(4096, 8192)], np.ones((workers, 4), np.float32))
+    assert [str(warning.message) for warning in recwarn] == []
+
+
 def test_power_sgd_warns_of_the_factor_of_a_tall_table():
     trainer = trainer_of(jd.all_reduce(SGD, reducer=jd.compress.power_sgd(4)), 2, fsdp=4)
     with pytest.warns(UserWarning, match=r"power_sgd\(4\).* 0.16 GB"):

@@ -16,6 +16,7 @@
 - The gradients of a scan over layers are sent layer by layer; see `overlap_gradients`.
 - An exchange that does not need the gradient is tied to its scans; see `overlap_exchange`.
 - Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
+- Flattening a sharded array stays as it is, and gets a warning; see `flattened_shards`.
 
 `rewriter` applies them. They depend on the form of JAX's jaxprs, so `JAXDIST_REWRITES=0` switches them all
 off, in case a new version of JAX breaks one.
@@ -110,7 +111,6 @@ def choose_rules(
         rules |= bfloat16_slices.choose_rules()
 
     if spread:
-        rules[primitives.reshape_p] = _pass_layouts(_warn_of_ravel, layouts)
         rules[primitives.gather_p] = _pass_layouts(sharded_lookup.gather, layouts)
         constraint = spread_constraints.find_primitive()
         rules[constraint] = _pass_layouts(spread_constraints.constrain, layouts)
@@ -144,19 +144,6 @@ def _call_on_each_device(params: dict[str, Any], *_: jax.ShapeDtypeStruct) -> Re
     if not jax.sharding.get_abstract_mesh().auto_axes:
         return None
     return layout.on_shards(partial(_find_callback_primitive().bind, **params), jax.P(), jax.P())
-
-
-def _warn_of_ravel(layouts: Layouts, params: dict[str, Any], x: jax.ShapeDtypeStruct) -> None:
-    """Keeps a reshape, and warns if it flattens an array like a parameter for which XLA gathers it."""
-    for shape, spec in dict(layouts).items():
-        ends_with_shape = x.shape[-len(shape) :] == shape
-        is_ravel = ends_with_shape and params["new_sizes"][-1:] == (math.prod(shape),)
-        if is_ravel and any(layout.axes_by_dimension(spec, len(shape))[1:]):
-            layout.warn_if_replicated(
-                f"flattening a sharded array of shape {shape}, as x.ravel() and optax.flatten do,",
-                x.size * x.dtype.itemsize,
-                "leave out optax.flatten, and in your own code write jd.worker.flatten(x)",
-            )
 
 
 def _merge_contracted_axes(params: dict[str, Any], *_: jax.ShapeDtypeStruct) -> Replacement | None:
