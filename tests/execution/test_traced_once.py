@@ -58,6 +58,15 @@ def test_a_run_and_its_restart_trace_the_loss_once_each(tmp_path, monkeypatch, o
     assert len(traces) == 2
 
 
+def test_a_microbatch_of_one_example_is_traced_only_once_more():
+    loss, traces = counted()
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
+    state = trainer.init(jnp.zeros(3))
+    for batch in X[:4].reshape(2, 2, 1, 3):
+        state, _ = trainer.step(state, batch)
+    assert len(traces) == 2
+
+
 def test_another_precision_traces_the_loss_again():
     loss, traces = counted()
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1)
