@@ -55,6 +55,7 @@ def run(
     if has_unused_accelerators:
         planned = experiment.fit_to_devices(planned)
     with printing.memory_explained(), config_file.naming_flags(made):
+        config_file.check_shareable(made, workdir)
         trainer = experiment.trainer_of(planned)
         checked = check_start(planned.task, trainer, seed=planned.seed, is_new=True)
         check_evaluation_data(planned.task, checked, is_private=planned.privacy is not None)

@@ -211,6 +211,8 @@ class Task(NamedTuple, Generic[ModelT]):
         tells from its gradients whether clipping has biased the predictions, and warns.
       private_lines: those lines of `read` that `jd.DPSGD` would not protect, such as the counts of the
         classes. A private run neither prints nor stores them.
+      not_shareable: why `for_site` must not send its summaries, for example because they have texts that the
+        user has not declared. If it is not empty, a new site is rejected with this text.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -258,6 +260,7 @@ class Task(NamedTuple, Generic[ModelT]):
     clip_norm: float | None = None
     intercept: str = ""
     private_lines: Sequence[str] = ()
+    not_shareable: str = ""
 
     @property
     def untrained(self) -> Untrained:

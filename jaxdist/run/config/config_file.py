@@ -280,6 +280,17 @@ def with_inputs_of(config: Config, folder: Path) -> Config:
     return config._replace(experiment=fitted)
 
 
+def check_shareable(config: Config, folder: Path | None, resume: Resume = "auto") -> None:
+    """Rejects a new site whose summaries must not leave it. A site that resumes sends none."""
+    experiment = config.experiment
+    has_other_sites = experiment.joint is not None and experiment.joint.sites > 1
+    if not (has_other_sites and site_experiment.is_fitted(experiment)):
+        return
+    is_new = folder is None or read_data_version(folder, resume) is None
+    if is_new and experiment.task.not_shareable:
+        raise Refused(experiment.task.not_shareable)
+
+
 def get_arguments(record: Mapping[str, Any]) -> list[str]:
     """The command line in a record.
 

@@ -10,10 +10,12 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.run.config.command_line import aliases
+from jaxdist.run.config.repeated_flags import looks_like_flag
 
+_STRING = r"'(?:[^'\\]|\\.)*'" + r'|"(?:[^"\\]|\\.)*"'
 # `name=value` with a literal value, as a word of its own: not part of a path, an option or a longer name.
 _ARGUMENT = re.compile(
-    r"""(?<!\S)(\w+)=('[^']*'|"[^"]*"|\[[^\[\]]*\]|\([^()]*\)|True|False|"""
+    rf"""(?<!\S)(\w+)=({_STRING}|\[(?:{_STRING}|[^\[\]'"])*\]|\([^()]*\)|True|False|"""
     r"(-?(?:nan|inf|\d[\d_]*(?:\.\d+)?(?:e[+-]?\d+)?)))"
     r"(?=[:;,.]?(?:\s|$))"
 )
@@ -51,8 +53,10 @@ def as_flags(message: str, names: Collection[str], *, switches: Collection[str] 
     """
 
     def flag(match: re.Match[str]) -> str:
-        name, before = match[1], message[: match.start()]
-        is_in_call = before.count("(") > before.count(")")
+        name = match[1]
+        before = message[: match.start()]
+        prose = _ARGUMENT.sub("", before)
+        is_in_call = prose.count("(") > prose.count(")")
         if name not in names or is_in_call or re.search(r"--[\w-]+ $", before):
             return match[0]
         try:
@@ -63,7 +67,9 @@ def as_flags(message: str, names: Collection[str], *, switches: Collection[str] 
         if name in switches:
             return f"--{word}" if value else f"--no-{word}"
         values = value if isinstance(value, list | tuple) else [value]
-        words = ("..." if x is Ellipsis else shlex.quote(str(x)) for x in values)
+        words = ["..." if x is Ellipsis else shlex.quote(str(x)) for x in values]
+        if any(looks_like_flag(str(x)) for x in values):
+            return " ".join(f"--{word}={x}" for x in words)
         return " ".join([f"--{word}", *words])
 
     return _ARGUMENT.sub(flag, message)

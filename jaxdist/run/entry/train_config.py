@@ -9,7 +9,7 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, folder_lock, signals
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
-from jaxdist.run.config.config_file import Config
+from jaxdist.run.config.config_file import Config, check_shareable
 from jaxdist.run.identity.messages import suggest_new_run
 from jaxdist.run.loop import input_pipeline, outcome, overwrite
 from jaxdist.run.loop.callback_hook import CallbackHook
@@ -62,6 +62,7 @@ def train_config(
         Earlier checkpoints are kept.
       NoRoom: the disk is full, or the folder was removed.
     """
+    check_shareable(config, folder, resume)
     config = fill_in_clip_norm(config)
     warnings = RunWarnings(folder, config.warnings)
     with contextlib.ExitStack() as stack:

@@ -37,6 +37,8 @@ def agree(joint: Joint, config: Config, context: RunContext) -> tuple[Config, su
     stages = on_first_process(
         context.heartbeat, lambda: _find_agreed_summaries(joint, context.folder)
     )
+    if stages is None and config.experiment.task.not_shareable:
+        raise Refused(config.experiment.task.not_shareable)
     if stages is None and joint.continue_from is not None:
         stages = _summarize_alone(config.experiment)
     elif stages is None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,6 +18,7 @@ from jaxdist.tasks.overlap import warn_of_overlap
 from jaxdist.tasks.tables import file_checks, fitting, held_out_checks, summary
 from jaxdist.tasks.tables import label as labels
 from jaxdist.tasks.tables.columns import Columns
+from jaxdist.tasks.tables.concealment import conceal, describe_undeclared, is_concealed
 from jaxdist.tasks.tables.identifiers import is_identifier
 from jaxdist.tasks.tables.joined import (
     Joined,
@@ -61,6 +63,8 @@ class Dataset(NamedTuple):
       notes: what the user should know of the files.
       lines: how they were read, see `summary.lines`.
       label_values: each class as the table writes it; see `find_label_values`.
+      not_shareable: see `Task`.
+      unit_checksums: by the name of a column, the checksum on which the sites have agreed for its unit.
     """
 
     columns: Columns
@@ -72,6 +76,8 @@ class Dataset(NamedTuple):
     notes: list[str]
     lines: list[str]
     label_values: tuple[LabelValue, ...]
+    not_shareable: str = ""
+    unit_checksums: Mapping[str, str] = MappingProxyType({})
 
 
 def alone(name: str, value: Any) -> list[Any]:
@@ -90,11 +96,10 @@ def load(
     seed: int,
     options: Options,
     exchange: Exchange = alone,
+    is_shared: bool = False,
     known: tuple[Columns, Label] | None = None,
 ) -> Dataset:
     """Reads files, and fits the inputs to the training rows of all processes.
-
-    A process shares only sums over its rows, and strings that occur in several rows.
 
     Args:
       source: see `files.read`.
@@ -106,6 +111,7 @@ def load(
       seed: the seed of the split.
       options: how to read the files.
       exchange: gathers a value from all processes that have files of their own.
+      is_shared: whether `exchange` sends at once, so that undeclared texts are rejected here.
       known: the inputs and the label of a trained model. None fits them to the data.
     """
     sheets, for_training = sheets_of(
@@ -140,6 +146,9 @@ def load(
     mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
     train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
+    not_shareable = _describe_undeclared(inputs, options)
+    if is_shared and not_shareable:
+        raise Refused(not_shareable)
     own_summaries = {column: fitting.summary(x, train) for column, x in inputs.items()}
     sites = exchange(
         COLUMNS,
@@ -148,12 +157,13 @@ def load(
             "train": [len(rows) for rows in mine.train],
             "test": [len(rows) for rows in mine.test],
             "label": labels.summary(cells, train),
-            "missing": sorted(map(str, options.missing)),
+            "missing": sorted(conceal(str(mark)) for mark in options.missing),
             "columns": own_summaries,
         },
     )
     if known is not None:
-        return _as_known(*known, sheets, joined, name, mine, sites)
+        loaded = _as_known(*known, sheets, joined, name, mine, sites)
+        return loaded._replace(not_shareable=not_shareable)
     predicted = labels.label(name, common.units.get(name, ""), [site["label"] for site in sites])
     columns, notes = _fitted(sites, common, options)
     notes += _note_identifiers(columns, inputs, options)
@@ -183,8 +193,25 @@ def load(
     features = columns.encode(inputs)
     label_values = find_label_values(sheets, predicted, targets)
     return Dataset(
-        columns, predicted, features, targets, mine, sites, notes, [*lines], label_values
+        columns,
+        predicted,
+        features,
+        targets,
+        mine,
+        sites,
+        notes,
+        [*lines],
+        label_values,
+        not_shareable=not_shareable,
+        unit_checksums=common.unit_checksums,
     )
+
+
+def _describe_undeclared(inputs: Mapping[str, Cells], options: Options) -> str:
+    find = finder(inputs)
+    declared = {find(name) for name in options.categories}
+    names = [name for name, cells in inputs.items() if cells.texts and name not in declared]
+    return describe_undeclared(names, drop=options.drop, categories=options.categories)
 
 
 def _note_identifiers(columns: Columns, inputs: Mapping[str, Cells], options: Options) -> list[str]:
@@ -293,11 +320,13 @@ class _Common(NamedTuple):
       kinds: the type of each column, by its name.
       units: the unit of each numeric column.
       style: how numbers and dates are written.
+      unit_checksums: see `Dataset`.
     """
 
     kinds: dict[str, Kind]
     units: dict[str, str]
     style: Locale
+    unit_checksums: Mapping[str, str] = MappingProxyType({})
 
 
 def _joined(
@@ -324,6 +353,14 @@ def _joined(
         kinds = {name: possible_kinds(column) for name, column in columns.items()}
         reported.append([sheet.name, kinds, {name: x.unit for name, x in columns.items()}, style])
     common = common_to(exchange(KINDS, reported), label)
+
+    # A process knows the unit behind a checksum only if its own files have it.
+    own_units = {
+        conceal(x.unit): x.unit for columns in possible for x in columns.values() if x.unit
+    }
+    checksums = {name: unit for name, unit in common.units.items() if is_concealed(unit)}
+    units = common.units | {name: own_units.get(x, "") for name, x in checksums.items()}
+    common = common._replace(units=units, unit_checksums=checksums)
     return join(sheets, possible, common.kinds), common
 
 

@@ -10,6 +10,7 @@ from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.data.readers.type_inference import MANY, Column, Place, as_text
 from jaxdist.errors import Refused
+from jaxdist.tasks.tables.concealment import conceal
 
 # The preferred type of a column that could have several.
 ORDER: tuple[Kind, ...] = ("yes_no", "date", "number", "text")
@@ -107,7 +108,8 @@ def common_kinds(files: Sequence[tuple[str, Kinds]]) -> dict[str, Kind]:
             shown = {WORDS[kinds[name][0]]: file for file, kinds in files}
             raise Refused(
                 f"{name} holds {' and '.join(f'{words} in {file}' for words, file in shown.items())}: write "
-                f"them alike, or missing=[...] for texts that mark a missing value, or drop=[{name!r}]"
+                "them alike, or missing=[...] for texts that mark a missing value, or "
+                f"categories=[{name!r}] if all are categories, or drop=[{name!r}]"
             )
         made[name] = common[0]
     return made
@@ -174,7 +176,7 @@ def same_unit(first: str | None, second: str | None) -> bool:
     >>> same_unit("%", None)  # spreadsheets and databases keep 0.5 for 50 %
     True
     """
-    if first == second or first is None or second is None:
+    if first is None or second is None or conceal(first) == conceal(second):
         return True
     unit = first or second
     return not (first and second) and unit != "%" and not (len(unit) == 1 and unit.isalpha())

@@ -1,7 +1,7 @@
 """The summaries that the sites of `jd.Joint` exchange about their tables, so that all use one encoding."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from jaxdist import data
@@ -9,6 +9,7 @@ from jaxdist.data.readers.cells import spelling
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Site, Task
 from jaxdist.tasks.tables import dataset
+from jaxdist.tasks.tables.concealment import conceal, conceal_files
 from jaxdist.tasks.tables.dataset import COLUMNS, KINDS, Dataset
 from jaxdist.tasks.tables.joined import WORDS
 from jaxdist.tasks.tables.summary import shown
@@ -30,35 +31,41 @@ def before_exchange(name: str, value: Any) -> list[Any]:
 
 
 class SiteExchange:
-    """A site's exchange with the others. The names of its files and branches never leave it.
+    """A site's exchange with the others. Only the texts of the `declared` columns leave it.
 
     Attributes:
       notes: what the user should know.
     """
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, declared: Collection[str]) -> None:
         self.notes: list[str] = []
         self._site = site
+        self._declared = declared
         self._mine: dict[str, Any] = {}
 
     def __call__(self, name: str, value: Any) -> list[Any]:
         """See `dataset.Exchange`. A site that joins later gets the summaries of the others only."""
         job = self._site.job
         if name == KINDS:
-            value = [[f"a table of site {job}", *rest] for _, *rest in value]
-        elif name == COLUMNS:
+            return self._agree_on_kinds(value)
+        if name == COLUMNS:
             self._mine = value
             value = {key: x for key, x in value.items() if key not in ("names", "test")}
             if not self._may_be_classes(value["label"]) and value["label"]["kind"] != "text":
                 value["label"] = {**value["label"], "classes": None}
         agreed = self._site.exchange(name, value)
-        if name == KINDS:
-            _check_kinds([*agreed.values()], value)
-        elif name == COLUMNS:
+        if name == COLUMNS:
             every = {**agreed, job: value}
             _check_columns(every, job)
             self.notes = [*_unknown_texts([*agreed.values()], value), *_mismatches(every)]
         return [*agreed.values()]
+
+    def _agree_on_kinds(self, files: Sequence[Any]) -> list[Any]:
+        owner = f"site {self._site.job}"
+        concealed = conceal_files(files, owner=owner, declared=self._declared)
+        agreed = [*self._site.exchange(KINDS, concealed).values()]
+        _check_kinds(agreed, [[f"a table of {owner}", *rest] for _, *rest in files])
+        return agreed
 
     def _may_be_classes(self, label: Mapping[str, Any]) -> bool:
         """Whether the values of a label may be sent: all sites have few integers, which repeat at one."""
@@ -107,10 +114,11 @@ def _check_columns(every: Mapping[int, Any], job: int) -> None:
                 f"site {other} predicts another column than this one ({' or '.join(sorted(different))}): "
                 "write the same label at all sites"
             )
-        if (marks := theirs.get("missing", mine["missing"])) != mine["missing"]:
+        marks = theirs.get("missing", mine["missing"])
+        if {*map(conceal, marks)} != {*mine["missing"]}:
             raise Refused(
-                f"site {other} has missing={marks} and this one missing={mine['missing']}, so they would "
-                f"read a row differently; write missing={sorted({*marks, *mine['missing']})} at all sites"
+                f"site {other} has other marks of missing values than this one, so they would read a row "
+                "differently; write the same missing=[...] at all sites"
             )
         if (count := len(theirs["train"])) != len(mine["train"]):
             raise Refused(

@@ -2,7 +2,7 @@
 
 import dataclasses
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from jaxdist.tasks.tables import dataset, declared
 from jaxdist.tasks.tables import sites as among_sites
 from jaxdist.tasks.tables.binary_classifier import Model, model, weighted_stream
 from jaxdist.tasks.tables.columns import Columns
+from jaxdist.tasks.tables.concealment import conceal_files
 from jaxdist.tasks.tables.dataset import Dataset, Options
 from jaxdist.tasks.tables.goals import Goal, goal_of
 from jaxdist.tasks.tables.label import Label
@@ -75,14 +76,15 @@ def table(
     first of these metrics is also reported for each worker by name. At its end, a run compares the model with
     the most frequent class or the mean, and with one pooled linear model, and reports which columns matter.
 
-    **What leaves a site.** With `files_of_process` every process reads its own files. It sends the others the
-    names and units of its columns, their means, deviations and texts where five or more training rows have
-    them, the numbers of rows, what the algorithm sends, and the score and the label of its test rows. No row
-    leaves it. Without it, one process has all rows, and the workers are only separate in the algorithm.
+    **What leaves a site.** With `sites`, each site of `jd.Joint` reads its own files. Before training they
+    exchange summaries through their folder and fit one encoding, which a site that joins later adopts. A
+    summary has the names of the columns, their means and deviations, the numbers of rows, the classes of the
+    label, and those texts of `categories` that five or more training rows have. Any other column of texts is
+    rejected, unless it is in `drop`. Test rows stay at the site.
 
-    With `sites`, each site of `jd.Joint` reads its own files. Before training they exchange such summaries
-    through their folder and fit one encoding, which a site that joins later adopts. Test rows stay at the
-    site.
+    With `files_of_process` every process reads its own files, and the same holds for it. It also sends the
+    names that `by` gives its workers, and the score and the label of its test rows. Without either option,
+    one process has all rows, and the workers are only separate in the algorithm.
 
     `Task.metadata` has what a new row needs to become a prediction, so that after a run this is enough:
 
@@ -100,8 +102,8 @@ def table(
       hidden: the widths of hidden layers, for an MLP; if empty, a linear model.
       penalty: the strength of the L2 penalty on the weights.
       drop: columns to leave out.
-      categories: columns of numbers that are categories, such as postal codes. If the label is one of them,
-        NA and null are classes, too.
+      categories: columns of numbers that are categories, such as postal codes, and the columns whose texts
+        may leave a site. If the label is one of them, NA and null are classes, too.
       missing: further texts that mark a missing value, besides NA, null, #N/A and the like.
       decimal: the decimal separator, "." or ",", if the files are ambiguous.
       day_first: whether 01/02/2024 is in February, if the files are ambiguous.
@@ -177,8 +179,9 @@ def table(
         return task._replace(metadata={**task.metadata, "merged_workers": merged})
     known = None if trained is None else _known(trained)
     read = partial(dataset.load, files, label, by=by, known=known, **reading)
+    shared_columns = [label, *categories]
     if files_of_process and coordinator.rank_and_size()[1] > 1:
-        return _of_process(read, how)
+        return _of_process(read, how, shared_columns)
     exchange = dataset.alone if sites == 1 else among_sites.before_exchange
     loaded = read(site="this_site" if personal and by is None else None, exchange=exchange)
     task = _task(loaded if sites == 1 else loaded._replace(notes=[]), how, dataset.alone)
@@ -186,7 +189,11 @@ def table(
         task = task._replace(
             stream=data.ProcessLocal(task.stream, workers=sites * task.stream.workers)
         )
-    return task._replace(for_site=partial(among_sites.refitted, task, partial(_of_site, read, how)))
+    make_site_task = partial(_of_site, read, how, shared_columns)
+    return task._replace(
+        for_site=partial(among_sites.refitted, task, make_site_task),
+        not_shareable=loaded.not_shareable,
+    )
 
 
 class _Training(NamedTuple):
@@ -280,22 +287,25 @@ def _group_by_person(
     )
 
 
-def _of_process(read: Callable[..., Dataset], how: _Training) -> Task:
+def _of_process(
+    read: Callable[..., Dataset], how: _Training, shared_columns: Collection[str]
+) -> Task:
     """The task of a process with files of its own."""
     process = coordinator.rank_and_size()[0]
-    loaded = read(site=f"process_{process}", exchange=_exchange)
+    exchange = partial(_exchange, shared_columns)
+    loaded = read(site=f"process_{process}", exchange=exchange, is_shared=True)
     names = [name for site in loaded.sites for name in site["names"]]
     _check_sites(loaded.sites, names, how.batch_size)
-    task = _task(loaded, how, _exchange, first=process * len(loaded.shares.names))
+    task = _task(loaded, how, exchange, first=process * len(loaded.shares.names))
     return task._replace(stream=data.ProcessLocal(task.stream, workers=len(names)))
 
 
-def _of_site(read: Callable[..., Dataset], how: _Training, site: Site) -> Task:
+def _of_site(
+    read: Callable[..., Dataset], how: _Training, shared_columns: Collection[str], site: Site
+) -> Task:
     """The task of the workers of a site, with the encoding of all sites."""
-    among, name = (
-        among_sites.SiteExchange(site),
-        f"site_{site.job}" if how.personal and not how.by else None,
-    )
+    among = among_sites.SiteExchange(site, shared_columns)
+    name = f"site_{site.job}" if how.personal and not how.by else None
     loaded = among.of_site(read(site=name, exchange=among))
     task, rows = _task(loaded, how, among), [len(x) for x in loaded.shares.train]
     stream: Any = task.stream
@@ -374,6 +384,7 @@ def _meaning(loaded: Dataset) -> dict[str, Any]:
     """Computes `Task.meaning`. Floats are rounded, because their last digits depend on summation order."""
 
     def rounded(fields: Mapping[str, Any]) -> list[Any]:
+        fields = {**fields, "unit": loaded.unit_checksums.get(fields["name"], fields["unit"])}
         return [float(f"{x:.9g}") if isinstance(x, float) else x for x in fields.values()]
 
     described = loaded.columns.described
@@ -469,12 +480,11 @@ def _test_examples(loaded: Dataset, examples: dict[str, Any], first: int) -> dic
     return {**test, "worker": np.broadcast_to(workers[:, None], shape)}
 
 
-def _exchange(name: str, value: Any) -> list[Any]:
+def _exchange(shared_columns: Collection[str], name: str, value: Any) -> list[Any]:
     """The `Exchange` between processes: all-gathers a JSON value, and rejects a timeout."""
     if name == dataset.KINDS:
-        value = [
-            [f"{file} of process {coordinator.rank_and_size()[0]}", *rest] for file, *rest in value
-        ]
+        owner = f"process {coordinator.rank_and_size()[0]}"
+        value = conceal_files(value, owner=owner, declared=shared_columns)
     answers = coordinator.all_gather_json(name, value)
     if None in answers:
         raise Refused(

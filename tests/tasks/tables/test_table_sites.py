@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import re
+import shlex
 from functools import partial
 
 import numpy as np
@@ -13,6 +14,7 @@ from support.source_tree import ROOT
 
 import jaxdist as jd
 from jaxdist.cli.main import main
+from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.run.config import config_file
 from jaxdist.run.entry.train_config import train_config
@@ -37,7 +39,8 @@ def table_of(job, **columns):
 def agreed(root, job, table=None, *, jobs=2, deadline=60.0, change=lambda task: task, **options):
     """The task with which a site would train, on all its rows."""
     table = table or table_of(job)
-    task = jd.tasks.table(table, **{"label": "ill", "test": table, "sites": jobs, **options})
+    defaults = {"label": "ill", "test": table, "sites": jobs, "categories": ["ward"]}
+    task = jd.tasks.table(table, **(defaults | options))
     joint = jd.Joint(root / "joint", site=job, sites=jobs, deadline_seconds=deadline)
     algorithm = jd.federated(optax.sgd(0.1), local_steps=1)
     given = {"steps": 1, "workers": task.stream.workers, "joint": joint}
@@ -74,10 +77,11 @@ def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
             "only one of a table of site 1 and a table of site 0 .* weight",
         ),
         ({"age": ["old", "young"] * 20}, {}, "age holds numbers"),
+        ({"age": [f"{x} months" for x in AGES[0]]}, {}, "age has the unit .* and months"),
         ({"age": [f"{x} %" for x in AGES[0]]}, {}, "age has the unit"),
         ({}, {"label": "ward"}, r"site 1 predicts another column than this one \(ill or ward\)"),
         ({}, {"workers": 2}, "site 1 has 1 workers and this one 2"),
-        ({}, {"missing": ["-999"]}, r"site 1 has missing=\[\] and this one missing=\['-999'\]"),
+        ({}, {"missing": ["-999"]}, "site 1 has other marks of missing values"),
         ({}, {"class_weights": True}, "needs the rows of classes of the others"),
         (
             {},
@@ -89,7 +93,7 @@ def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
 def test_a_table_that_does_not_fit_is_rejected_with_the_difference(
     tmp_path, columns, options, words
 ):
-    agreed(tmp_path, 1, table_of(1, age=[str(x) for x in AGES[1]]), deadline=0)
+    agreed(tmp_path, 1, table_of(1, age=[f"{x} years" for x in AGES[1]]), deadline=0)
     with pytest.raises(jd.Refused, match=words):
         agreed(tmp_path, 0, table_of(1, **columns), **options)
 
@@ -148,6 +152,97 @@ def test_a_failed_exchange_leaves_the_folder_usable_and_names_stay_at_the_site(t
     assert [word for word in ("Elm", "Smith", "ward") if word in sent] == ["ward"]
 
 
+def test_an_undeclared_text_is_rejected_before_any_write_with_lines_that_work(
+    tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    rows = [f"P{i % 4},w{i % 2},{i % 3 or 'n.d.'},x{i % 2},{i},{i % 2}" for i in range(40)]
+    (tmp_path / "a.csv").write_text(
+        "\n".join(["owner's name (,ward [no],-dose,note,age,ill", *rows])
+    )
+    config = str(ROOT / "configs/table.py")
+    words = shlex.split("--file a.csv --label ill --drop note --site 0 --sites 2 --folder shared")
+
+    errors = []
+    for command in ("check", "train"):
+        assert main([command, config, *words]) == 2
+        errors.append(re.search("texts leave.*", capsys.readouterr().err)[0])
+    assert errors[0] == errors[1]
+    assert [x.name for x in tmp_path.iterdir()] == ["a.csv"]
+
+    lines = re.search("write (.*) to leave these columns out, or (.*) to send", errors[0]).groups()
+    for line, inputs in zip(lines, (1, 4), strict=True):
+        task = config_file.read(config, [*words, *shlex.split(line)]).experiment.task
+        assert not task.not_shareable
+        assert len(task.metadata["columns"]["described"]) == inputs
+
+
+def test_no_summary_with_an_undeclared_text_is_sent_and_an_agreed_site_needs_none(tmp_path):
+    with pytest.raises(jd.Refused, match=r"write drop=\['ward'\] .* categories=\['ward'\]"):
+        agreed(tmp_path, 1, categories=[], deadline=0)
+    assert not (tmp_path / "joint/inputs").exists()
+
+    first = agreed(tmp_path, 1, deadline=0)
+    assert agreed(tmp_path, 1, categories=[]).meaning == first.meaning
+
+
+def test_numbers_do_not_leave_as_the_categories_of_another_site(tmp_path):
+    def rejected(job, table, categories):
+        with pytest.raises(jd.Refused, match=r"room holds .* categories=\['room'\]"):
+            agreed(tmp_path, job, table, categories=categories)
+
+    joint_jobs.together(
+        partial(rejected, 0, table_of(0, room=[4711, 4712] * 20), ["ward"]),
+        partial(rejected, 1, table_of(1, room=["A1", "B2"] * 20), ["ward", "room"]),
+    )
+
+
+def test_only_declared_texts_are_in_the_summaries(tmp_path):
+    table = table_of(
+        1,
+        age=[f"{x} SECRET" for x in AGES[1]],
+        dose=["SECRET mark", 1, 2, 3] * 10,
+        smokes=["waar", "onwaar"] * 20,
+        SECRET_branch=["SECRET north", "SECRET south"] * 20,
+        SECRET_name=["SECRET Ada"] * 40,
+    )
+    file = tmp_path / "SECRET.csv"
+    rows = [table, *zip(*table.values(), strict=True)]
+    file.write_text("\n".join(",".join(map(str, row)) for row in rows))
+    options = {"by": "SECRET_branch", "drop": ["SECRET_name"], "missing": ["SECRET mark"]}
+    first, second = joint_jobs.together(
+        partial(agreed, tmp_path, 0, file, test=None, **options),
+        partial(agreed, tmp_path, 1, table | {"age": AGES[1]}, test=None, **options),
+    )
+
+    sent = (tmp_path / "joint" / summaries.AGREED).read_text()
+    assert [word for word in ("SECRET", "waar", '"c"') if word in sent] == ['"c"']
+    assert first.meaning == second.meaning
+    units = [task.metadata["columns"]["described"][0]["unit"] for task in (first, second)]
+    assert units == ["SECRET", ""]
+
+
+def test_processes_send_only_declared_texts(tmp_path, monkeypatch):
+    sent = []
+
+    def gather(name, value):
+        sent.append(json.dumps(value))
+        other = json.loads(sent[-1].replace("process_0", "process_1"))
+        return [json.loads(sent[-1]), other]
+
+    monkeypatch.setattr(coordinator, "rank_and_size", lambda: (0, 2))
+    monkeypatch.setattr(coordinator, "all_gather_json", gather)
+    file = tmp_path / "SECRET.csv"
+    rows = [f"SECRET {i % 2},{i} SECRET,{i % 2}" for i in range(40)]
+    file.write_text("\n".join(["patient,dose,ill", *rows]))
+
+    with pytest.raises(jd.Refused, match=r"write drop=\['patient'\]"):
+        jd.tasks.table(file, label="ill", files_of_process=True)
+    jd.tasks.table(file, label="ill", files_of_process=True, drop=["patient"])
+    assert "dose" in "".join(sent)
+    assert "SECRET" not in "".join(sent)
+
+
 def test_a_site_that_dies_within_the_exchange_is_left_out(tmp_path):
     shared, now = Shared(tmp_path), [0.0]
 
@@ -171,14 +266,16 @@ def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_fol
     tmp_path, source, standard_promotion
 ):
     path, options = ROOT / source, "--label ill --steps 20 --workers 1 --jobs 2"
+    options += " --drop patient --categories ward"
     if path.suffix == ".md":
         code = re.findall(r"```python\n(.*?)```", path.read_text(), re.S)[0]
         path, options = tmp_path / "hospital.py", ""
         path.write_text(code)
 
     def trained(job):
-        rows = [",".join(map(str, row)) for row in zip(*table_of(job).values(), strict=True)]
-        (file := tmp_path / f"{job}.csv").write_text("\n".join(["age,ward,ill", *rows]))
+        table = table_of(job, patient=["Ada", "Boris"] * 20)
+        rows = [",".join(map(str, row)) for row in zip(*table.values(), strict=True)]
+        (file := tmp_path / f"{job}.csv").write_text("\n".join([",".join(table), *rows]))
         words = f"--file {file} --site {job} {options}"
         words += f" --folder {tmp_path / 'joint'} --key-file {tmp_path / 'key'}"
         config = config_file.read(str(path), words.split())

@@ -1,0 +1,66 @@
+"""Keeps the texts that the user has not declared out of the summaries that leave a site or a process."""
+
+import hashlib
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from jaxdist.data.readers.cells import Kind
+from jaxdist.data.readers.sheet import finder
+
+CHECKSUM = "(checksum "
+
+
+def describe_undeclared(
+    names: Sequence[str], *, drop: Sequence[str], categories: Sequence[str]
+) -> str:
+    """The error for columns of texts that are neither dropped nor declared; empty if there are none."""
+    if not names:
+        return ""
+    return (
+        f"texts leave a site only if their column is declared: write drop={[*drop, *names]} to leave these "
+        f"columns out, or categories={[*categories, *names]} to send their texts to the other sites; each of "
+        f"{', '.join(map(repr, names))} needs one of the two"
+    )
+
+
+def conceal(text: str) -> str:
+    """A checksum by which sites compare a text. A sign such as % is its own.
+
+    >>> conceal("%"), conceal("months"), conceal(conceal("months"))
+    ('%', '(checksum 16837433)', '(checksum 16837433)')
+    """
+    if len(text) <= 1 or is_concealed(text):
+        return text
+    digest = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+    return f"{CHECKSUM}{digest[:8]})"
+
+
+def is_concealed(text: str) -> bool:
+    """Whether a text is a checksum of `conceal`."""
+    return text.startswith(CHECKSUM)
+
+
+def conceal_files(files: Sequence[Any], *, owner: str, declared: Collection[str]) -> list[Any]:
+    """What the others may know of how some files were read: neither their names nor their units.
+
+    Args:
+      files: for each file its name, the possible kinds and the units of its columns, and its locale.
+      owner: the site or the process.
+      declared: the columns whose texts may leave.
+    """
+    concealed = []
+    for _, kinds, units, locale in files:
+        find = finder(kinds)
+        shared = {find(name) for name in declared}
+        offered = {name: x if name in shared else _drop_text(x) for name, x in kinds.items()}
+        checksums = {name: unit and conceal(unit) for name, unit in units.items()}
+        concealed.append([f"a table of {owner}", offered, checksums, locale])
+    return concealed
+
+
+def _drop_text(kinds: Sequence[Kind]) -> list[Kind]:
+    """Numbers and dates must not leave as texts because another site has texts in their column."""
+    is_empty = {"number", "date", "yes_no"} <= {*kinds}
+    if is_empty or kinds == ["text"]:
+        return [*kinds]
+    return [kind for kind in kinds if kind != "text"]
