@@ -12,9 +12,9 @@ from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
 
 FIRST = 1
-NEWEST = 3
+NEWEST = 4
 # The last release that began its runs with each earlier version.
-RELEASES = {1: "0.4", 2: "0.5"}
+RELEASES = {1: "0.4", 2: "0.5", 3: "0.7"}
 VERSIONS = (*RELEASES, NEWEST)
 VARIABLE = "JAXDIST_DATA_VERSION"
 

@@ -137,7 +137,7 @@ def infer_types(
             kinds, not_text, column = {}, None, as_names(column)
         if name == label and not kinds:
             words = {x for x in MISSING if x.isalpha()} if name in categories else NAMES
-            column = _without(cells[name], MISSING - words | given)
+            column = mark_missing(cells[name], MISSING - words | given)
             column = as_names(column) if name in categories else column
         untold = (column.kind != "text" and column.decimal is None) or column.missing().all()
         made[name] = Column(
@@ -155,7 +155,7 @@ def infer_types(
 
 def without_marks(cells: Cells, missing: Collection[str] = ()) -> Cells:
     """Marks cells as missing if they hold a common marker such as "n/a", or a string in `missing`."""
-    return _without(cells, MISSING | {text.casefold() for text in missing})
+    return mark_missing(cells, MISSING | {text.casefold() for text in missing})
 
 
 def _kinds(
@@ -228,7 +228,7 @@ def as_names(cells: Cells) -> Cells:
     return cells._replace(texts=[text.removesuffix(".0") for text in cells.texts])
 
 
-def _without(cells: Cells, marks: Collection[str]) -> Cells:
+def mark_missing(cells: Cells, marks: Collection[str]) -> Cells:
     """Marks cells as missing if their text or number is one of `marks`."""
     read = [numeral(mark) for mark in marks if mark[-1:].isdecimal()]
     values = {value for number in read if number for value in number[:2]} - {None}

@@ -11,15 +11,23 @@ CHECKSUM = "(checksum "
 
 
 def describe_undeclared(
-    names: Sequence[str], *, drop: Sequence[str], categories: Sequence[str]
+    names: Sequence[str], *, label: str, drop: Sequence[str], categories: Sequence[str]
 ) -> str:
     """The error for columns of texts that are neither dropped nor declared; empty if there are none."""
     if not names:
         return ""
+    problem = "texts leave a site only if their column is declared"
+    sending = f"categories={[*categories, *names]} to send"
+    inputs = [name for name in names if name != label]
+    if not inputs:
+        return f"{problem}: write {sending} the classes of the label to the other sites"
+
+    dropping = f"drop={[*drop, *inputs]}"
+    if label in names:
+        dropping += f" categories={[*categories, label]}"
     return (
-        f"texts leave a site only if their column is declared: write drop={[*drop, *names]} to leave these "
-        f"columns out, or categories={[*categories, *names]} to send their texts to the other sites; each of "
-        f"{', '.join(map(repr, names))} needs one of the two"
+        f"{problem}: write {dropping} to leave these columns out, or {sending} their texts to the other "
+        f"sites; each of {', '.join(map(repr, inputs))} needs one of the two"
     )
 
 

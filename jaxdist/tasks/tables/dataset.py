@@ -8,11 +8,19 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.data.readers import table_files as files
-from jaxdist.data.readers.cells import Cells, Kind, from_texts
+from jaxdist.data.readers.cells import MISSING, Cells, Kind, from_texts
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.data.readers.totals import without_totals
-from jaxdist.data.readers.type_inference import MANY, Column, Locale, common_style, infer_types
+from jaxdist.data.readers.type_inference import (
+    MANY,
+    NAMES,
+    Column,
+    Locale,
+    common_style,
+    infer_types,
+    mark_missing,
+)
 from jaxdist.errors import Refused
 from jaxdist.tasks.overlap import warn_of_overlap
 from jaxdist.tasks.tables import file_checks, fitting, held_out_checks, summary
@@ -31,6 +39,7 @@ from jaxdist.tasks.tables.joined import (
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.label_values import LabelValue, find_label_values
 from jaxdist.tasks.tables.workers import Shares, shares, strata_of, without_branches
+from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import ignore_warnings
 
 # `exchange(name, value)` all-gathers a JSON value from the processes that read files of their own.
@@ -39,7 +48,10 @@ KINDS, COLUMNS = "kinds of columns", "columns of a table"  # the names of two ex
 
 
 class Options(NamedTuple):
-    """The options that cannot be inferred from the files; see `jd.tasks.table`."""
+    """The options that cannot be inferred from the files; see `jd.tasks.table`.
+
+    `has_other_owners` says whether other sites or processes have tables of their own.
+    """
 
     drop: Sequence[str] = ()
     categories: Sequence[str] = ()
@@ -48,6 +60,7 @@ class Options(NamedTuple):
     day_first: bool | None = None
     encoding: str | None = None
     sheet: str | None = None
+    has_other_owners: bool = False
 
 
 class Dataset(NamedTuple):
@@ -146,7 +159,7 @@ def load(
     mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
     train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
-    not_shareable = _describe_undeclared(inputs, options)
+    not_shareable = _describe_undeclared(joined.columns, name, options)
     if is_shared and not_shareable:
         raise Refused(not_shareable)
     own_summaries = {column: fitting.summary(x, train) for column, x in inputs.items()}
@@ -207,11 +220,11 @@ def load(
     )
 
 
-def _describe_undeclared(inputs: Mapping[str, Cells], options: Options) -> str:
-    find = finder(inputs)
+def _describe_undeclared(columns: Mapping[str, Cells], label: str, options: Options) -> str:
+    find = finder(columns)
     declared = {find(name) for name in options.categories}
-    names = [name for name, cells in inputs.items() if cells.texts and name not in declared]
-    return describe_undeclared(names, drop=options.drop, categories=options.categories)
+    names = [name for name, cells in columns.items() if cells.texts and name not in declared]
+    return describe_undeclared(names, label=label, drop=options.drop, categories=options.categories)
 
 
 def _note_identifiers(columns: Columns, inputs: Mapping[str, Cells], options: Options) -> list[str]:
@@ -349,6 +362,8 @@ def _joined(
             label=label,
             categories=forced,
         )
+        if options.has_other_owners and label in forced:
+            columns[label] = _drop_mark_classes(columns[label])
         possible.append(columns)
         kinds = {name: possible_kinds(column) for name, column in columns.items()}
         reported.append([sheet.name, kinds, {name: x.unit for name, x in columns.items()}, style])
@@ -362,6 +377,15 @@ def _joined(
     units = common.units | {name: own_units.get(x, "") for name, x in checksums.items()}
     common = common._replace(units=units, unit_checksums=checksums)
     return join(sheets, possible, common.kinds), common
+
+
+def _drop_mark_classes(label: Column) -> Column:
+    """A site must declare its label to send the classes, and does not mean by it that NA is one."""
+    marks = MISSING - NAMES
+    classes = [text for text in label.cells.texts if text.casefold() in marks]
+    if not classes or keeps_fault(f"{classes[0]} is a class of the label", corrected_in=4):
+        return label
+    return label._replace(cells=mark_missing(label.cells, marks), marks=(*label.marks, *classes))
 
 
 def common_to(sites: Sequence[Any], label: str) -> _Common:

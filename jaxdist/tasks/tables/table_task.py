@@ -79,8 +79,8 @@ def table(
     **What leaves a site.** With `sites`, each site of `jd.Joint` reads its own files. Before training they
     exchange summaries through their folder and fit one encoding, which a site that joins later adopts. A
     summary has the names of the columns, their means and deviations, the numbers of rows, the classes of the
-    label, and those texts of `categories` that five or more training rows have. Any other column of texts is
-    rejected, unless it is in `drop`. Test rows stay at the site.
+    label, and those texts of `categories` that five or more training rows have. A column of texts is rejected
+    unless it is in `categories` or in `drop`, and so is a label of texts. Test rows stay at the site.
 
     With `files_of_process` every process reads its own files, and the same holds for it. It also sends the
     names that `by` gives its workers, and the score and the label of its test rows. Without either option,
@@ -103,7 +103,7 @@ def table(
       penalty: the strength of the L2 penalty on the weights.
       drop: columns to leave out.
       categories: columns of numbers that are categories, such as postal codes, and the columns whose texts
-        may leave a site. If the label is one of them, NA and null are classes, too.
+        may leave a site. If the label is one of them, NA and null are classes, too, except at sites.
       missing: further texts that mark a missing value, besides NA, null, #N/A and the like.
       decimal: the decimal separator, "." or ",", if the files are ambiguous.
       day_first: whether 01/02/2024 is in February, if the files are ambiguous.
@@ -156,11 +156,12 @@ def table(
             f"sites={sites} needs batches, files that all processes of a site read, and for personal heads "
             "no workers; leave out files_of_process and workers, and write batch_size=32"
         )
+    options = Options(drop, categories, missing, decimal, day_first, encoding, sheet)
     reading = {
         "test": test,
         "workers": 1 if workers is None else check_count("workers", workers),
         "seed": seed,
-        "options": Options(drop, categories, missing, decimal, day_first, encoding, sheet),
+        "options": options._replace(has_other_owners=sites > 1 or files_of_process),
     }
     how = _Training(by, batch_size, hidden, penalty, seed, personal, trained, class_weights)
     if schema is not None:
@@ -189,7 +190,7 @@ def table(
         task = task._replace(
             stream=data.ProcessLocal(task.stream, workers=sites * task.stream.workers)
         )
-    make_site_task = partial(_of_site, read, how, shared_columns)
+    make_site_task = partial(_of_site, read, how, shared_columns, data_versions.get_version())
     return task._replace(
         for_site=partial(among_sites.refitted, task, make_site_task),
         not_shareable=loaded.not_shareable,
@@ -301,12 +302,17 @@ def _of_process(
 
 
 def _of_site(
-    read: Callable[..., Dataset], how: _Training, shared_columns: Collection[str], site: Site
+    read: Callable[..., Dataset],
+    how: _Training,
+    shared_columns: Collection[str],
+    data_version: int,
+    site: Site,
 ) -> Task:
     """The task of the workers of a site, with the encoding of all sites."""
     among = among_sites.SiteExchange(site, shared_columns)
     name = f"site_{site.job}" if how.personal and not how.by else None
-    loaded = among.of_site(read(site=name, exchange=among))
+    with data_versions.use_version(data_version):
+        loaded = among.of_site(read(site=name, exchange=among))
     task, rows = _task(loaded, how, among), [len(x) for x in loaded.shares.train]
     stream: Any = task.stream
     if how.batch_size is None:  # A full batch weights the workers of this site by itself.

@@ -144,7 +144,9 @@ def test_a_later_site_with_a_new_class_is_rejected(tmp_path):
 
 def test_a_failed_exchange_leaves_the_folder_usable_and_names_stay_at_the_site(tmp_path):
     with pytest.raises(jd.Refused, match="expected two or more classes"):
-        agreed(tmp_path, 0, table_of(0, ill=["healthy"] * 40), deadline=0)
+        agreed(
+            tmp_path, 0, table_of(0, ill=["healthy"] * 40), categories=["ward", "ill"], deadline=0
+        )
     table = table_of(1, branch=["Elm", "Oak"] * 20, ward=["Smith", *["a", "b", "c"] * 13])
     task = agreed(tmp_path, 1, table, by="branch", deadline=0)
     assert task.metadata["workers"][2:] == ["Elm", "Oak"]
@@ -184,6 +186,19 @@ def test_no_summary_with_an_undeclared_text_is_sent_and_an_agreed_site_needs_non
 
     first = agreed(tmp_path, 1, deadline=0)
     assert agreed(tmp_path, 1, categories=[]).meaning == first.meaning
+
+
+def test_a_label_of_texts_is_declared_and_its_missing_values_stay_missing(tmp_path):
+    table = table_of(1, ill=["flu", "gout", "none", "NA"] * 10)
+    with pytest.raises(jd.Refused, match=r"write categories=\['ward', 'ill'\] to send the classes"):
+        agreed(tmp_path, 1, table, deadline=0)
+    with pytest.raises(jd.Refused, match=r"write drop=\['ward'\] categories=\['ill'\] to leave"):
+        agreed(tmp_path, 1, table, categories=[], deadline=0)
+    assert not (tmp_path / "joint/inputs").exists()
+
+    with pytest.warns(UserWarning, match="rows without ill are left out"):
+        task = agreed(tmp_path, 1, table, categories=["ward", "ill"], deadline=0)
+    assert task.metadata["label"]["classes"] == ["flu", "gout", "none"]
 
 
 def test_numbers_do_not_leave_as_the_categories_of_another_site(tmp_path):
