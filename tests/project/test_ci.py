@@ -48,7 +48,7 @@ def test_every_promise_has_a_case_and_runs_of_every_release_are_resumed():
     functions = {case.partition("[")[0] for case in selected}
     assert [promise for promise, test in tests.items() if test not in functions] == []
 
-    releases = [file.stem for file in (ROOT / "tests/releases/interface").glob("*.json")]
+    releases = [x.parent.name for x in ROOT.glob("tests/releases/stored/*/expected.json")]
     assert releases
     for release in releases:
         assert any(release in case and "resumes" in case for case in selected), release

@@ -22,6 +22,7 @@ LOANS = "--file loans.csv --label defaulted --by branch --learning-rate 1 --loca
 NOVEL = "--file novel.txt --model gpt --lora 2 --context 16 --method all_reduce"
 # By the release whose `algorithms/features.py` has them.
 FEATURES = {
+    "385db9b": "bfloat16_weights zero_outer_momentum",
     "ad8c5b3": "float16 spread_examples declared_metrics best_with_plateau",
     "4d48961": "tuple_keys injected_rate",
     "031aeef": "progress after_update",

@@ -7,7 +7,8 @@ runs.tar.xz     the folders of runs; earlier releases have an archive for each. 
                 and `sweep` has four runs. Those of `STOPPED` in `make_stored.py` were asked to stop, as were
                 the jobs of `MEETINGS`; `exported` is the model of a table. The sites of `in_flight` were
                 killed after they had sent a message and before they applied it. `private` is a stopped run
-                of DP-SGD with its `data.ledger`, and `own_loop` holds two stopped loops of `jd.Site`
+                of DP-SGD with its `data.ledger`, and `own_loop` holds two stopped loops of `jd.Site`.
+                The sites of `hospitals` have tables with a column of texts and with repeated rows
 model.*         exports of the run `complete`
 expected.json   metrics and parameters of the same runs of that release when nobody ends them
 leaves.json     the format of the checkpoints, and path, shape and dtype of every leaf in the state of every
@@ -52,6 +53,16 @@ MEETINGS = {
     "in_flight": ("031aeef/features.py", {"feature": "in_flight"}, ("sender_0", "sender_1")),
     "sealed": ("031aeef/features.py", {"feature": "sealed_slices"}, ("owner_0", "owner_1")),
     "signed": ("4d48961/features.py", {"feature": "signed"}, ("signer_0", "signer_1")),
+    "zero_momentum": (
+        "385db9b/features.py",
+        {"feature": "zero_outer_momentum"},
+        ("plain_0", "plain_1"),
+    ),
+    "hospitals": (
+        "385db9b/table.py",
+        {"label": "ill", "jobs": 2, "workers": 1, "steps": 40, "local_steps": 4},
+        ("hospital_0", "hospital_1"),
+    ),
 }
 LOOP_STOP = 7  # within a round, and one round after a snapshot
 
@@ -107,7 +118,9 @@ def params_of(run, config, step):
 def model_of(folder):
     """What `jd.load_model` reads: of each parameter its shape, its sum and the sum of its squares."""
     model = jd.load_model(folder)
-    flat = jax.tree_util.tree_leaves_with_path(model.params)
+    # NumPy and JAX round a sum of bfloat16 numbers differently.
+    params = jax.tree.map(lambda x: np.asarray(x, np.float64), model.params)
+    flat = jax.tree_util.tree_leaves_with_path(params)
     sums = {jax.tree_util.keystr(k): [*x.shape, x.sum(), (x**2).sum()] for k, x in flat}
     return {"step": model.step, "metadata": sorted(model.metadata)} | {
         name: [*map(float, values)] for name, values in sums.items()
@@ -122,8 +135,15 @@ def script(run, config, **keywords):
 def meet(folder, prefix=""):
     """Trains or resumes the jobs that meet in one of the folders of `MEETINGS`."""
     config, options, runs = MEETINGS[folder]
-    train = partial(script, config=HERE.parent / "configs" / config, folder=folder, **options)
-    together(*(partial(train, f"{prefix}{run}", job=job) for job, run in enumerate(runs)))
+
+    def train(site, run):
+        own_options = {"job": site}
+        if folder == "hospitals":
+            own_options["file"] = (f"visits_{site}.csv",)
+        file = HERE.parent / "configs" / config
+        return script(f"{prefix}{run}", file, folder=folder, **options, **own_options)
+
+    together(*(partial(train, site, run) for site, run in enumerate(runs)))
 
 
 def train_loops(folder, stop_at=None):

@@ -29,6 +29,7 @@ import jaxdist as jd
 
 # Since release 0.5.0 a checkpoint tells that its run is unfinished, which these runs are.
 pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
+pytestmark += [pytest.mark.filterwarnings("ignore:the trained weights are bfloat16")]
 # The runs have recorded the bytecode of this Python, and the equations of its JAX.
 if sys.version_info[:2] != (3, 11):
     pytestmark += [pytest.mark.filterwarnings("ignore:the run is kept, although it differs")]
@@ -41,8 +42,9 @@ STOPPED = [
     if "model" in then and name not in JOBS
 ]
 JOINT = sorted({(x, JOBS[name]) for x in RELEASES for name in expected(x) if name in JOBS})
-# Every release once, and the sites with a message in flight of one.
-JOINT_IN_CI = {(release, "sites") for release, _ in JOINT} | {("031aeef", "in_flight")}
+# Every release once, the sites with a message in flight of one, and those with tables of one.
+JOINT_IN_CI = {(release, "sites") for release, _ in JOINT}
+JOINT_IN_CI |= {("031aeef", "in_flight"), ("385db9b", "hospitals")}
 LATER = sorted({release for release, _ in STOPPED})
 # These sites count the bytes that they write, and a restart does not count a message that is there already.
 STOPPED_AFTER_SENDING = ("in_flight", "sealed")
