@@ -94,24 +94,35 @@ def test_a_detector_updates_its_statistics_unless_its_run_is_of_an_earlier_relea
         assert "batch_stats" not in list_metrics(restore_task(task, 2))
 
 
-def test_recordings_of_a_test_folder_are_not_trained_on_silently(tmp_path):
+def test_recordings_of_a_test_folder_are_not_trained_on(tmp_path):
     for name in ("train-clean-100", "test-clean"):
         prepared_sets.write_sounds(tmp_path / name, count=2)
-    with pytest.warns(jd.ResultWarning, match="are trained on: test-clean;"):
-        jd.data.sounds.load(tmp_path)
+    with pytest.warns(jd.ResultWarning, match="not trained on: test-clean;"):
+        assert {x.parent.name for x in jd.data.sounds.load(tmp_path).files} == {"train-clean-100"}
 
 
-def test_translations_of_a_test_file_are_not_trained_on_silently(tmp_path):
+def test_recordings_of_a_test_table_are_not_trained_on_although_another_table_has_them(tmp_path):
+    tables = {"train": "a", "test": "b", "validated": "abc"}
+    for name, clips in tables.items():
+        rows = [f"{clip}.wav\tsay {clip}" for clip in clips]
+        (tmp_path / f"{name}.tsv").write_text("\n".join(["path\tsentence", *rows]))
+    for clip in "abc":
+        (tmp_path / f"{clip}.wav").touch()
+    with pytest.warns(jd.ResultWarning, match="not trained on: test.tsv;"):
+        assert jd.data.sounds.load(tmp_path).texts == ["say a", "say c"]
+
+
+def test_translations_of_a_test_file_are_not_trained_on(tmp_path):
     for name in ("train.en", "train.de", "test.en", "test.de"):
         (tmp_path / name).write_text(name)
-    with pytest.warns(jd.ResultWarning, match="are trained on: test.de, test.en;"):
-        parallel_texts.load(tmp_path, ["de"])
+    with pytest.warns(jd.ResultWarning, match="not trained on: test.de, test.en;"):
+        assert [*parallel_texts.load(tmp_path, ["de"]).translations["de"]] == ["train.en"]
     parallel_texts.load(list(tmp_path.iterdir()), ["de"])
 
     (tmp_path / "tables").mkdir()
     for name in ("train.tsv", "test.tsv"):
         prepared_sets.write_translations(tmp_path / "tables" / name)
-    with pytest.warns(jd.ResultWarning, match="are trained on: test.tsv;"):
+    with pytest.warns(jd.ResultWarning, match="not trained on: test.tsv;"):
         parallel_texts.load(tmp_path / "tables", ["de"])
 
 

@@ -4,10 +4,8 @@ import json
 import shutil
 
 import numpy as np
-import pyarrow as pa
 import pytest
 import tensorflow_datasets as tfds
-from pyarrow import csv
 from stand_ins import prepared_sets
 
 import jaxdist as jd
@@ -20,24 +18,9 @@ def make_rows(start, stop):
     return {"x": np.arange(start, stop) / 7, "y": np.arange(start, stop) % 2}
 
 
-def test_test_rows_that_are_trained_on_get_a_warning(tmp_path):
+def test_test_rows_that_are_trained_on_get_a_warning():
     with pytest.warns(jd.ResultWarning, match="20 examples of the test table are also in"):
         jd.tasks.table(make_rows(0, 100), label="y", test=make_rows(80, 130))
-
-    csv.write_csv(pa.table(make_rows(0, 100)), tmp_path / "a.csv")
-    csv.write_csv(pa.table(make_rows(100, 130)), tmp_path / "b.csv")
-    with pytest.warns(jd.ResultWarning, match="rows of b.csv are also in"):
-        jd.tasks.table(tmp_path / "*.csv", label="y", test=tmp_path / "b.csv")
-
-
-@pytest.mark.parametrize("values", [3, 300, 3000])
-def test_rows_that_are_equal_by_chance_get_no_warning(values, recwarn):
-    random = np.random.default_rng(0)
-    train, test = (
-        {"x": random.integers(values, size=500), "y": np.arange(500) % 2} for _ in range(2)
-    )
-    jd.tasks.table(train, label="y", test=test)
-    assert not recwarn.list
 
 
 def test_hidden_labels_of_a_table_are_named():
@@ -90,8 +73,12 @@ def test_test_annotations_need_boxes_and_images_of_their_own(tmp_path):
     }
     (tmp_path / "a.json").write_text(json.dumps(content))
     (tmp_path / "hidden.json").write_text(json.dumps({**content, "annotations": []}))
+    shutil.copy(tmp_path / "class 0/0.png", tmp_path / "copy.png")
+    images = [*content["images"], {"id": 2, "file_name": "copy.png", "width": 40, "height": 36}]
+    (tmp_path / "both.json").write_text(json.dumps({**content, "images": images}))
     with pytest.warns(jd.ResultWarning, match="1 test images"):
-        own_images(tmp_path, tmp_path / "a.json", tmp_path / "a.json")
+        train, _ = own_images(tmp_path, tmp_path / "both.json", tmp_path / "a.json")
+    assert train.files == ["copy.png"]
     with pytest.raises(jd.Refused, match="hidden.json has no boxes"):
         own_images(tmp_path, tmp_path / "a.json", tmp_path / "hidden.json")
 

@@ -9,7 +9,6 @@ from urllib.parse import unquote
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.split_names import name_folder_split
 from jaxdist.errors import Refused
-from jaxdist.utils.result_warnings import warn
 
 # The files in the folder of a data set that describe it, or that a program has left there.
 NOT_DATA = re.compile(
@@ -44,17 +43,6 @@ def find_split_folders(names: Sequence[str]) -> dict[str, str]:
     if "train" in folders and (len(folders) > 1 or folders["train"] in plain):
         return folders
     return {}
-
-
-def warn_of_mixed_splits(names: Sequence[str]) -> None:
-    """Warns if some paths, all of which are trained on, name a training split, and others a held-out one."""
-    splits = {name: name_folder_split(name) for name in names}
-    held_out = sorted(name for name in splits if splits[name] in ("validation", "test"))
-    if held_out and "train" in splits.values():
-        warn(
-            f"files that are named like test or validation data are trained on: {list_names(held_out, 5)}; "
-            "name only the training data"
-        )
 
 
 def parse_partition(name: str) -> dict[str, str]:

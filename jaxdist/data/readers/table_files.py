@@ -15,7 +15,14 @@ from typing import Any
 import numpy as np
 
 from jaxdist import limits
-from jaxdist.data.readers import byte_streams, data_folders, delimited, table_folders, workbook
+from jaxdist.data.readers import (
+    byte_streams,
+    data_folders,
+    delimited,
+    held_out_files,
+    table_folders,
+    workbook,
+)
 from jaxdist.data.readers.cells import as_written, cell_text, from_arrow, from_objects
 from jaxdist.data.readers.file_search import SIDE_FILE, Match, find_files, list_names
 from jaxdist.data.readers.sheet import (
@@ -50,7 +57,7 @@ def read(
     encoding: str | None = None,
     sheet: str | None = None,
     is_test: bool = False,
-    test_files: Collection[str] = (),
+    test_files: Collection[str] | None = None,
     optional: Collection[str] = (),
     keep_empty_rows: bool = False,
 ) -> list[Sheet]:
@@ -64,7 +71,8 @@ def read(
         possible.
       sheet: the sheet of workbooks. None takes the one that has these columns.
       is_test: whether to take the test split of a folder, and not the training split.
-      test_files: the real paths of files that are not taken from a folder.
+      test_files: if the tables are for training, the real paths of the test files. These are left out, and
+        so are the files of a folder or a pattern that are named like a test split.
       optional: further columns to take from folders such as `year=2024` anywhere in the path of a file.
       keep_empty_rows: whether a table in memory keeps its rows without any value, so that results line up.
 
@@ -80,11 +88,13 @@ def read(
     >>> {name: cells.values.tolist() for name, cells in made.columns.items()}
     {'age': [31.0, 45.0], 'purpose': [0, -1]}
     """
-    select = partial(table_folders.select_tables, is_test=is_test, test_files=test_files)
+    select = partial(table_folders.select_tables, is_test=is_test, test_files=test_files or ())
     sheets: list[Sheet] = []
     for are_paths, sources in itertools.groupby(_flatten(files), _is_path):
         if are_paths:
             matches = find_files(sources, select=select)
+            if test_files is not None:
+                matches = _drop_test_files(matches, _resolve_paths(files), test_files)
             sheets += _read_matches(
                 matches, wanted, optional=optional, encoding=encoding, sheet=sheet
             )
@@ -96,9 +106,19 @@ def read(
     ]
 
 
-def resolve_paths(files: Any) -> set[str]:
+def _resolve_paths(files: Any) -> set[str]:
     """The real paths that an argument of `read` names itself, without searching folders and patterns."""
     return {os.path.realpath(os.path.expanduser(x)) for x in _flatten(files) if _is_path(x)}
+
+
+def _drop_test_files(
+    matches: list[Match], named: Collection[str], test_files: Collection[str]
+) -> list[Match]:
+    is_untested = held_out_files.mark_untested([match.path for match in matches], test_files)
+    matches = list(itertools.compress(matches, is_untested))
+    chosen = {x.path for x in matches if os.path.realpath(x.path) in named}
+    splits = held_out_files.find_test_splits([match.path for match in matches], chosen)
+    return [match for match in matches if match.path not in splits]
 
 
 def _drop_empty_files(sheets: list[Sheet]) -> list[Sheet]:

@@ -5,9 +5,9 @@ import re
 from collections.abc import Collection
 from pathlib import Path
 
-from jaxdist.data import split_names
 from jaxdist.data.readers import data_folders
 from jaxdist.data.readers.file_search import SIDE_FILE, list_names
+from jaxdist.data.readers.held_out_files import is_held_out, name_file_split
 from jaxdist.errors import Refused
 from jaxdist.utils import data_versions
 from jaxdist.utils.result_warnings import warn
@@ -16,8 +16,6 @@ TABLE_SUFFIX = re.compile(
     r"\.([ct]sv|parquet|pq|feather|arrow|ipc|xls[xmb]?|ods)(\.(gz|zstd?|bz2|xz|zip))?$",
     re.IGNORECASE,
 )
-# A partition such as team=dev says nothing about the split.
-OTHER_PARTITION = re.compile(r"(?<![^/])(?!split=)[^/]+=[^/]*/")
 
 
 def select_tables(
@@ -59,7 +57,7 @@ def select_tables(
 
     left_out = sorted(untested - set(tables))
     if is_test:
-        left_out = [name for name in left_out if _name_split(name) != "train"]
+        left_out = [name for name in left_out if name_file_split(name) != "train"]
     if left_out:
         warn(
             f"{folder}: files that are named like another split, or not like a table, are left out: "
@@ -68,16 +66,11 @@ def select_tables(
     return tables
 
 
-def is_held_out(name: str) -> bool:
-    """Whether a path is named like validation or test data."""
-    return _name_split(name) in ("validation", "test")
-
-
 def _select_test_split(tables: list[str], direct: list[str], nested: list[str]) -> list[str]:
     """The validation tables of a data set's folder, or else its test tables, as for texts."""
-    if direct and not any(_name_split(name) == "train" for name in direct + nested):
+    if direct and not any(name_file_split(name) == "train" for name in direct + nested):
         return tables  # This is a folder of test tables, whatever their names are.
-    validation = [name for name in tables if _name_split(name) == "validation"]
+    validation = [name for name in tables if name_file_split(name) == "validation"]
     return validation or [name for name in tables if is_held_out(name)] or tables
 
 
@@ -96,8 +89,4 @@ def _is_description(name: str) -> bool:
 
 def _is_wanted(name: str, *, is_test: bool) -> bool:
     other_splits = ("train",) if is_test else ("validation", "test")
-    return bool(TABLE_SUFFIX.search(name)) and _name_split(name) not in other_splits
-
-
-def _name_split(name: str) -> str:
-    return split_names.name_split(OTHER_PARTITION.sub("", name))
+    return bool(TABLE_SUFFIX.search(name)) and name_file_split(name) not in other_splits

@@ -2,7 +2,7 @@
 
 import os
 import unicodedata
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
@@ -10,11 +10,13 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.data import split, split_names
+from jaxdist.data import split_names
 from jaxdist.data.readers import data_folders
 from jaxdist.data.readers.file_search import find_files, list_folder, list_names
+from jaxdist.data.readers.held_out_files import mark_untested
 from jaxdist.errors import Refused
 from jaxdist.storage import home
+from jaxdist.tasks.image_classification.shared_images import hold_out_images
 from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
@@ -54,7 +56,7 @@ def load(
 ) -> Mapping[str, ImageFiles]:
     """Lists the images of a folder: `cats/1.jpg`, `dogs/2.jpg`, or `train/cats/1.jpg`, `test/cats/3.jpg`.
 
-    No image is opened. Hidden files, and those of other kinds, are left out.
+    No image is decoded. Hidden files, and those of other kinds, are left out.
 
     Args:
       folder: a folder with a subfolder for each class; or with the subfolders `train` and optionally `test`
@@ -67,7 +69,8 @@ def load(
 
     Returns:
       The sets `train` and `test`, and `validation` if it exists in addition to a test set. If there is
-      neither, a fifth of the images of each class is the test set, the same in every run.
+      neither, a fifth of the images of each class is the test set, the same in every run, and equal files
+      are on one side.
 
     Raises:
       Refused: there is no such folder, it has fewer than two classes, or there are test images of a class
@@ -84,10 +87,12 @@ def load(
     if classes is None:
         _warn_of_shared_subfolders(train)
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
+    if others:
+        train = _drop_tested(train, others.values())
     if not others and not hold_out:
         return {"train": train}
     if not others:
-        held_out = split.held_out(train.labels, one_in=5, seed=0)
+        held_out = hold_out_images(train.folder, train.files, train.labels)
         # Every class must keep at least one training image.
         held_out &= np.isin(train.labels, train.labels[~held_out])
         if not held_out.any():
@@ -102,7 +107,7 @@ def load(
 
 
 def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
-    """Lists all images of a folder and its subfolders; every label is 0. No image is opened.
+    """Lists all images of a folder and its subfolders; every label is 0. No image is decoded.
 
     Returns:
       `train` and `test`. If the folder has only subfolders that are named like splits, these are the two.
@@ -123,15 +128,22 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     listed = ImageFiles(root, files, np.zeros(len(files), np.int32), ["picture"])
     splits = _select_named_splits(listed)
     if splits and not keeps_fault(f"it mixes the splits of {root}", corrected_in=3):
-        return splits
+        return splits | {"train": _drop_tested(splits["train"], [splits["test"]])}
 
-    held_out = split.held_out(listed.labels, one_in=5, seed=0)
+    held_out = hold_out_images(root, files, listed.labels)
     if not held_out.any():
         raise Refused(f"{root} has {len(files)} images: expected five or more")
     return {
         "train": listed.take(np.flatnonzero(~held_out)),
         "test": listed.take(np.flatnonzero(held_out)),
     }
+
+
+def _drop_tested(train: ImageFiles, tests: Iterable[ImageFiles]) -> ImageFiles:
+    """Leaves out the training images that a link makes test images too."""
+    test_paths = (os.path.join(part.folder, file) for part in tests for file in part.files)
+    paths = [os.path.join(train.folder, file) for file in train.files]
+    return train.take(np.flatnonzero(mark_untested(paths, test_paths)))
 
 
 def _select_named_splits(images: ImageFiles) -> dict[str, ImageFiles]:

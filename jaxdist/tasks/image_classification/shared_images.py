@@ -1,12 +1,13 @@
-"""Finds test images that are copies of training images."""
+"""Keeps copies of an image on one side of a split, and finds them in the splits of a user."""
 
-import contextlib
-import hashlib
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-from jaxdist.tasks.image_classification import decoding
+import numpy as np
+
+from jaxdist.data import split
+from jaxdist.tasks import copies
 from jaxdist.tasks.overlap import warn_of_overlap
 
 # Of more test images, evenly spread ones are compared. Of more training images, only those with their names.
@@ -14,45 +15,41 @@ TEST_IMAGES = 1000
 TRAINING_IMAGES = 5000
 
 
+def hold_out_images(folder: Path, files: Sequence[str], labels: np.ndarray) -> np.ndarray:
+    """Marks a fifth of the images of each class for testing. Equal files are on one side."""
+    originals = copies.find_equal_files([os.path.join(folder, file) for file in files])
+    return copies.hold_out_with_copies(
+        originals, labels, lambda rows: split.held_out(labels[rows], one_in=5, seed=0)
+    )
+
+
 def warn_of_copies(
     train_folder: Path, train_files: Sequence[str], test_folder: Path, test_files: Sequence[str]
 ) -> None:
-    """Warns of test files with the content of a training file. It reads only files of equal sizes."""
+    """Warns of test files with the content of a training file."""
     test_files = test_files[:: 1 + len(test_files) // TEST_IMAGES]
     if len(train_files) > TRAINING_IMAGES:
-        paths = set(test_files)
+        tested = set(test_files)
         names = set(map(os.path.basename, test_files))
         train_files = [file for file in train_files if os.path.basename(file) in names]
-        train_files = sorted(train_files, key=lambda file: file not in paths)[:TRAINING_IMAGES]
+        train_files = sorted(train_files, key=lambda file: file not in tested)[:TRAINING_IMAGES]
 
-    train = _group_by_size(train_folder / file for file in train_files)
-    test = _group_by_size(test_folder / file for file in test_files)
-    copies: list[Path] = []
-    for size in train.keys() & test.keys():
-        with contextlib.suppress(OSError):  # Decoding reports a file that cannot be read.
-            trained = set(map(_hash_file, train[size]))
-            copies += [file for file in test[size] if _hash_file(file) in trained]
+    paths = [train_folder / file for file in train_files] + [
+        test_folder / file for file in test_files
+    ]
+    originals = copies.find_equal_files(paths)
+    rows = range(len(train_files), len(paths))
     # Failed downloads are equal too, but are left out of both sets.
-    copies = [*filter(_is_readable, copies)]
-    if copies:
-        warn_of_overlap(f"at least {len(copies):,} test images, such as {min(copies)},")
+    shared = [paths[i] for i in rows if originals[i] < len(train_files) and _is_readable(paths[i])]
+    if shared:
+        warn_of_overlap(f"at least {len(shared):,} test images, such as {min(shared)},")
 
 
 def _is_readable(file: Path) -> bool:
+    from jaxdist.tasks.image_classification import decoding
+
     try:
         decoding.square(file, lambda width, height: (0, 0, width, height), side=1)
     except decoding.Unreadable:
         return False
     return True
-
-
-def _group_by_size(files: Iterable[Path]) -> dict[int, list[Path]]:
-    groups: dict[int, list[Path]] = {}
-    for file in filter(os.path.isfile, files):
-        groups.setdefault(file.stat().st_size, []).append(file)
-    return groups
-
-
-def _hash_file(file: Path) -> bytes:
-    with file.open("rb") as handle:
-        return hashlib.file_digest(handle, "sha256").digest()

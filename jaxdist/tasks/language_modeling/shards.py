@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from jaxdist.data.readers.held_out_files import find_test_splits
 from jaxdist.errors import Refused
 from jaxdist.storage import paths, transfers
 from jaxdist.tasks.language_modeling import remote_shards, shard_formats
@@ -14,7 +15,7 @@ from jaxdist.tasks.language_modeling.file_split import FileSpans
 from jaxdist.tasks.language_modeling.remote_shards import REQUESTS_AT_ONCE, RemoteFile, RemoteTokens
 from jaxdist.tasks.language_modeling.row_stream import Arrays, digest_of
 from jaxdist.tasks.language_modeling.shard_formats import SAMPLE_BYTES, Layout
-from jaxdist.tasks.language_modeling.sources import find, warn_of_test_files
+from jaxdist.tasks.language_modeling.sources import find
 from jaxdist.type_aliases import StrPath
 
 # A resumed run compares up to this many tokens of a source, and beyond that some blocks of each shard.
@@ -59,7 +60,8 @@ def opened(
         remote_files = remote_shards.find_files(urls)
         if is_trained:
             named = {str(paths.folder(url)) for url in urls}
-            warn_of_test_files([str(x.path) for x in remote_files if str(x.path) not in named])
+            test_splits = find_test_splits([str(x.path) for x in remote_files], named)
+            remote_files = [x for x in remote_files if str(x.path) not in test_splits]
         return _open_remote(remote_files, vocabulary)
 
     @lru_cache(OPEN_FILES)

@@ -1,7 +1,6 @@
 """Finds the data that an argument names: files, patterns, the folder of a data set, or dicts in Python."""
 
 import os
-import re
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -12,8 +11,8 @@ from jaxdist.data import split_names
 from jaxdist.data.readers import data_folders, records
 from jaxdist.data.readers.byte_streams import CHUNK_BYTES, open_file
 from jaxdist.data.readers.file_search import SIDE_FILE, find_files, list_names
+from jaxdist.data.readers.held_out_files import PLAIN_SPLIT, find_test_splits, is_held_out
 from jaxdist.data.readers.records import Record
-from jaxdist.data.readers.table_folders import is_held_out
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.language_modeling.tfds_texts import TfdsSplit
@@ -24,9 +23,6 @@ from jaxdist.utils.result_warnings import warn
 Files = StrPath | Sequence[StrPath]
 Given = Files | Sequence[Mapping[str, Any]]
 PROGRESS_SECONDS = 10
-# val/a.txt and test-00000-of-00002.parquet name a split and nothing else, unlike dev-setup.md.
-SPLIT_WORDS = "|".join(sorted(split_names.VALIDATION | split_names.TEST))
-PLAIN_SPLIT = re.compile(rf"(^|[/.=])({SPLIT_WORDS})([-_\d]|of)*([./]|$)", re.IGNORECASE)
 
 
 class Source(NamedTuple):
@@ -53,7 +49,7 @@ class Source(NamedTuple):
 def find(given: Any, *, option: str = "file", is_trained: bool = True) -> Source:
     """The source that an argument names; `option` is the name of that argument.
 
-    If the source `is_trained`, test files that a pattern adds to it get a warning.
+    If the source `is_trained`, test files that a pattern adds to it are left out.
 
     Raises:
       Refused: a pattern matches no file, or the argument is neither paths nor dicts.
@@ -86,25 +82,9 @@ def find(given: Any, *, option: str = "file", is_trained: bool = True) -> Source
     matches = find_files(named, select=select, is_wanted=_is_wanted)
     files = [Path(match.path) for match in matches]
     if is_trained:
-        warn_of_test_files([os.path.abspath(file) for file in files if file not in chosen_files])
+        test_splits = find_test_splits([*map(str, files)], {*map(str, chosen_files)})
+        files = [file for file in files if str(file) not in test_splits]
     return Source(files, remarks=remarks)
-
-
-def warn_of_test_files(paths: list[str]) -> None:
-    """Warns if the matches of patterns mix test files with training files."""
-    if not paths:
-        return
-    root = os.path.commonpath(paths)
-    names = [os.path.relpath(path, root) for path in paths]
-    has_training_split = any(split_names.name_split(name) == "train" for name in names)
-    held_out = [
-        x for x in names if is_held_out(x) and (has_training_split or PLAIN_SPLIT.search(x))
-    ]
-    if 0 < len(held_out) < len(names):
-        warn(
-            f"files that are named like test or validation data are trained on: {list_names(held_out, 5)}; "
-            "write a narrower pattern, or list these files by name if you mean to train on them"
-        )
 
 
 def _warn_of_left_out(folder: Path, selected: list[str], others: list[str]) -> None:

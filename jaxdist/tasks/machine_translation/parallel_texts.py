@@ -10,16 +10,15 @@ from typing import Literal, NamedTuple
 from jaxdist.data import tfds
 from jaxdist.data.readers import table_files as files
 from jaxdist.data.readers.byte_streams import read_content, strip_compression
-from jaxdist.data.readers.data_folders import warn_of_mixed_splits
 from jaxdist.data.readers.encodings import as_utf8
 from jaxdist.data.readers.file_search import find_files, list_names, walk_folder
+from jaxdist.data.readers.held_out_files import find_test_splits
 from jaxdist.data.readers.table_folders import TABLE_SUFFIX
 from jaxdist.data.readers.texts import texts_of
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.machine_translation import catalogues
 from jaxdist.tasks.machine_translation.catalogues import Catalogue
-from jaxdist.tasks.tables.file_checks import warn_of_test_tables
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
@@ -197,8 +196,7 @@ def _tables(
     sheet: str | None,
 ) -> dict[str, dict[str, str]]:
     made: dict[str, dict[str, str]] = {language: {} for language in languages}
-    tables = files.read(paths, [source, *languages], encoding=encoding, sheet=sheet)
-    warn_of_test_tables(tables, files.resolve_paths(paths))
+    tables = files.read(paths, [source, *languages], encoding=encoding, sheet=sheet, test_files=())
     for table in tables:
         columns = {name: texts_of(table, name) for name in (source, *languages)}
         for row in zip(*columns.values(), strict=True):
@@ -212,8 +210,9 @@ def _aligned(
     """Reads parallel text files with one text per line."""
     by_language: dict[str, list[str]] = {}
     matches = find_files(paths)
-    warn_of_mixed_splits([match.name for match in matches if match.path not in paths])
-    for match in matches:
+    named = {str(home.expand_home(path)) for path in paths}
+    test_splits = find_test_splits([match.path for match in matches], named)
+    for match in (x for x in matches if x.path not in test_splits):
         by_language.setdefault(strip_compression(match.name).suffix[1:], []).append(match.path)
 
     translations: dict[str, dict[str, str]] = {language: {} for language in languages}

@@ -11,6 +11,7 @@ import numpy as np
 
 from jaxdist import data, models
 from jaxdist.adapter.networks import add_penalty, call_compiled, takes_train
+from jaxdist.data.readers.held_out_files import mark_untested
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.mixed_precision import keep_targets
 from jaxdist.tasks.base import Evaluation, Stream, Task
@@ -18,7 +19,7 @@ from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.classifier import classifier
 from jaxdist.tasks.image_classification.images_task import Split, shards_of
 from jaxdist.tasks.image_classification.pretrained_classifier import pretrained_classifier
-from jaxdist.tasks.image_classification.shared_images import warn_of_copies
+from jaxdist.tasks.image_classification.shared_images import hold_out_images, warn_of_copies
 from jaxdist.tasks.object_detection.average_precision import average_precision, check_installed
 from jaxdist.tasks.object_detection.coco import BoxedFiles
 from jaxdist.tasks.object_detection.detection_loss import detection_loss, mirrored
@@ -224,9 +225,12 @@ def own_images(
                 f"{test_annotations} has no boxes, as if they were hidden: give annotations with boxes, such "
                 "as those of a validation split"
             )
+        paths = [train.folder / file for file in train.files]
+        is_untested = mark_untested(paths, (test.folder / file for file in test.files))
+        train = train.take(np.flatnonzero(is_untested))
         warn_of_copies(train.folder, train.files, test.folder, test.files)
         return train, test
-    held_out = data.split.held_out(train.kinds(), one_in=5, seed=0)
+    held_out = hold_out_images(train.folder, train.files, train.kinds())
     held_out = np.isin(train.files, np.array(train.files)[held_out])  # some are listed twice
     if held_out.all():
         raise Refused(f"{annotations} has {len(train)} images: expected five or more")

@@ -155,8 +155,9 @@ def table(
       >>> made.targets.tolist(), made.neutral, int(made.test.sum())
       ([5.0, 4.0, 2.0, 1.0, 3.0], 3.0, 1)
     """
-    sheets = files.read(source, [text, rating], encoding=encoding, sheet=sheet, optional=[by or ""])
-    file_checks.warn_of_test_tables(sheets, files.resolve_paths(source))
+    sheets = files.read(
+        source, [text, rating], encoding=encoding, sheet=sheet, test_files=(), optional=[by or ""]
+    )
     branches = None
     if by is not None:
         sheets, branches = without_branches(sheets, by)
@@ -168,7 +169,6 @@ def table(
     ratings = [part._replace(columns={rating: _column(part, rating)}) for part in sheets]
     joined = _joined(ratings, Locale(decimal), missing)
     cells = joined.columns[rating]
-    file_checks.warn_of_copies(sheets, [np.array([*map(hash, every)]), cells.values])
     file_checks.warn_of_hidden_labels(sheets, cells, name=rating)
     kept = np.array([bool(x) for x in every]) & ~cells.missing()
     codes = np.zeros(len(every), np.int32) if branches is None else branches.values

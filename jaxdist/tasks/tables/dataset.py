@@ -22,11 +22,11 @@ from jaxdist.data.readers.type_inference import (
     mark_missing,
 )
 from jaxdist.errors import Refused
-from jaxdist.tasks.overlap import warn_of_overlap
 from jaxdist.tasks.tables import file_checks, fitting, held_out_checks, summary
 from jaxdist.tasks.tables import label as labels
 from jaxdist.tasks.tables.columns import Columns
 from jaxdist.tasks.tables.concealment import conceal, describe_undeclared, is_concealed
+from jaxdist.tasks.tables.held_out_rows import hold_out_rows
 from jaxdist.tasks.tables.identifiers import is_identifier
 from jaxdist.tasks.tables.joined import (
     Joined,
@@ -149,16 +149,14 @@ def load(
         raise Refused(f"{where}: {by} is empty; write the name of the worker in every row")
     held_out = None if test is None else joined.file >= for_training
     if held_out is not None:
-        is_reported = held_out_checks.find_shared_files(sheets, for_training)
-        held_out_checks.check_rows(joined, name, held_out, compares=not is_reported)
-    values = [column.values for column in joined.columns.values()]
-    has_copies = file_checks.warn_of_copies(sheets[:for_training], values)
-    if test is None and not has_copies:
-        file_checks.warn_of_shared_rows(sheets, values)
+        held_out_checks.check_rows(joined, name, held_out)
     file_checks.warn_of_hidden_labels(sheets[:for_training], cells, name=name)
-    mine = shares(branches, strata_of(cells), held_out, workers=workers, seed=seed)
-    train = np.concatenate(mine.train)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
+    strata = strata_of(cells)
+    if held_out is None:
+        held_out = hold_out_rows([*inputs.values()], strata, branches, seed=seed)
+    mine = shares(branches, strata, held_out, workers=workers, seed=seed)
+    train = np.concatenate(mine.train)
     not_shareable = _describe_undeclared(joined.columns, name, options)
     if is_shared and not_shareable:
         raise Refused(not_shareable)
@@ -270,22 +268,15 @@ def sheets_of(
     read = partial(files.read, encoding=options.encoding, sheet=options.sheet, optional=optional)
     try:
         test_sheets = [] if test is None else read(test, [label], is_test=True)
-        sheets = read(source, [label], test_files={sheet.path for sheet in test_sheets})
+        sheets = read(source, [label], test_files={x.path for x in test_sheets if x.path})
     except Refused as error:
         if f"has no column {label!r}" in str(error):
             held_out_checks.check_label_column(_read_any_columns(read, source, test), label)
         raise
 
-    # A file that is also given as `test` gets the warning of an overlap.
-    named_files = files.resolve_paths(source) | {sheet.path for sheet in test_sheets}
-    file_checks.warn_of_test_tables(sheets, named_files)
     file_checks.warn_of_unread_partitions(sheets)
     for_training = len(sheets)
     sheets += test_sheets
-
-    shared_files = held_out_checks.find_shared_files(sheets, for_training)
-    if shared_files:
-        warn_of_overlap(f"the test rows of {list_names(shared_files, 3)}")
     return [without_totals(x, finder(x.columns)(label) or "") for x in sheets], for_training
 
 

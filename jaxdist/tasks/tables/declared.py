@@ -15,10 +15,11 @@ from jaxdist.errors import Refused
 from jaxdist.tasks.tables import schema as schemas
 from jaxdist.tasks.tables.columns import Columns, Feature
 from jaxdist.tasks.tables.dataset import Dataset, Options, sheets_of
+from jaxdist.tasks.tables.held_out_rows import MOST
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.persons import Persons, group_rows, identify_persons
 from jaxdist.tasks.tables.summary import shown
-from jaxdist.tasks.tables.workers import MOST, Shares
+from jaxdist.tasks.tables.workers import Shares
 
 
 class DeclaredTable(NamedTuple):

@@ -16,12 +16,6 @@ USE_LABELS = "give test rows with their labels, or none, so that training rows a
 FEWEST_FOR_CONSTANT = 10  # Fewer test rows may have one label by chance.
 
 
-def find_shared_files(sheets: Sequence[Sheet], for_training: int) -> list[str]:
-    """The names of the test files that are also among the first `for_training` tables."""
-    trained = {sheet.path for sheet in sheets[:for_training] if sheet.path}
-    return [sheet.name for sheet in sheets[for_training:] if sheet.path in trained]
-
-
 def check_label_column(sheets: Sequence[Sheet], label: str) -> None:
     """Rejects a table that has the columns of another one without the label, as competitions publish it."""
     headers = [{*map(same_name, sheet.columns)} for sheet in sheets]
@@ -34,15 +28,14 @@ def check_label_column(sheets: Sequence[Sheet], label: str) -> None:
             ) from None
 
 
-def check_rows(joined: Joined, label: str, is_test: np.ndarray, *, compares: bool) -> None:
-    """Rejects test rows without any label, and with `compares` warns of those that are training rows."""
+def check_rows(joined: Joined, label: str, is_test: np.ndarray) -> None:
+    """Rejects test rows without any label, and warns of those that are training rows."""
     if joined.columns[label].missing()[is_test].all():
         raise Refused(f"{label} is empty in all test rows: {USE_LABELS}")
-    if compares:
-        columns = [cells.values for cells in joined.columns.values()]
-        train = overlap.hash_rows(columns, np.flatnonzero(~is_test))
-        test = overlap.hash_rows(columns, np.flatnonzero(is_test))
-        overlap.warn_of_equal_rows(train, test, name="the test table")
+    columns = [cells.values for cells in joined.columns.values()]
+    train = overlap.hash_rows(columns, np.flatnonzero(~is_test))
+    test = overlap.hash_rows(columns, np.flatnonzero(is_test))
+    overlap.warn_of_equal_rows(train, test, name="the test table")
 
 
 def check_targets(joined: Joined, label: Label, targets: np.ndarray, rows: np.ndarray) -> None:

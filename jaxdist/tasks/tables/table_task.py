@@ -110,8 +110,8 @@ def table(
       encoding: the text encoding, if it cannot be detected, for example "cp1252".
       sheet: the sheet to read, if several sheets of a workbook have the columns.
       files_of_process: whether each process has files that the others cannot read, as in hospitals.
-      test: files or a data frame with the test rows. None means a fifth of each worker's rows, or about
-        10,000.
+      test: files or a data frame with the test rows. These files are never trained on. None means a fifth
+        of each worker's rows, or about 10,000; rows with equal inputs are then on one side.
       seed: the seed of the split and of the order of the rows.
       personal: whether each worker of `by` has a head of its own: the last layer, or the intercept of a
         linear model. Test rows are predicted by their worker's head: `jd.load_model("runs/table",

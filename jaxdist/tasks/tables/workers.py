@@ -19,11 +19,6 @@ from jaxdist.utils import data_versions
 from jaxdist.utils.result_warnings import warn
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
-# One row in ONE_IN is held out for testing, but at most about MOST rows per worker.
-ONE_IN, MOST = (
-    5,
-    10_000,
-)
 
 
 class Shares(NamedTuple):
@@ -102,7 +97,7 @@ def _name_worker(file: str) -> str:
 def shares(
     branches: Cells | None,
     strata: np.ndarray,
-    held_out: np.ndarray | None = None,
+    held_out: np.ndarray,
     *,
     workers: int,
     seed: int,
@@ -111,8 +106,8 @@ def shares(
 
     Args:
       branches: the name of each row's worker. None assigns the rows to the workers at random.
-      strata: int [rows]. Each stratum is split in the same proportion, and -1 leaves a row out.
-      held_out: which rows are for testing. None takes a fifth of each worker's, or about 10,000.
+      strata: int [rows], of which -1 leaves a row out.
+      held_out: which rows are for testing.
       workers: the number of workers if `branches` is None.
       seed: the seed of the split.
 
@@ -121,19 +116,13 @@ def shares(
 
     Example:
       >>> branches = from_texts(["north", "south"], np.arange(20) % 2)
-      >>> made = shares(branches, np.zeros(20, int), workers=0, seed=0)
+      >>> made = shares(branches, np.zeros(20, int), np.arange(20) < 4, workers=0, seed=0)
       >>> made.names, [len(rows) for rows in made.train], [len(rows) for rows in made.test]
       (('north', 'south'), [8, 8], [2, 2])
     """
 
     def halves(rows: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        if held_out is not None:
-            test = held_out[rows]
-        elif len(rows) < 2:
-            return rows, rows[:0]
-        else:
-            one_in = max(ONE_IN, len(rows) // MOST)
-            test = split.held_out(strata[rows], one_in=one_in, seed=seed)
+        test = held_out[rows]
         return rows[~test], rows[test]
 
     known = np.flatnonzero(strata >= 0)

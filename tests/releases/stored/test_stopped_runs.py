@@ -104,6 +104,7 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
     [essential_if((release, folder) in JOINT_IN_CI, release, folder) for release, folder in JOINT],
 )
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:this run keeps its data as jaxdist 0.7 .* have a copy")
 def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tmp_path):
     jobs = {name: unpack(release, name, tmp_path)[0] for name in MEETINGS[folder][2]}
     unpack(release, folder, tmp_path)

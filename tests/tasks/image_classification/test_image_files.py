@@ -218,13 +218,13 @@ def test_a_misspelled_class_of_a_split_is_rejected_whatever_the_split_is_called(
         image_files.load(tmp_path)
 
 
-@pytest.mark.filterwarnings("ignore:at least . test images")
+@pytest.mark.filterwarnings("ignore:at least . test images", "ignore:.*have a copy")
 def test_a_run_of_an_earlier_release_keeps_its_split(tmp_path):
     write(tmp_path / "train", cats=5, dogs=5)
     (tmp_path / "eval" / "cats").mkdir(parents=True)
     Image.new("L", (9, 8), 255).save(tmp_path / "eval" / "cats" / "white.png")
     task = jd.tasks.image_folder(tmp_path, model=jd.models.MLP(), side=4, batch_size=2)
     assert len(restore_task(task, data_versions.NEWEST).stream.source) == 10
-    for version in data_versions.RELEASES:
+    for version in (1, 2):
         with pytest.warns(jd.ResultWarning, match="it does not take eval for a split"):
             assert len(restore_task(task, version).stream.source) == 8

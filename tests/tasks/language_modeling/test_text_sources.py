@@ -43,12 +43,12 @@ def test_a_title_names_a_split_only_in_a_stored_run(tmp_path):
         assert sources.find(tmp_path).files == novels[1:]
 
 
-def test_a_test_file_gets_a_warning_only_if_a_pattern_adds_it(tmp_path):
+def test_a_test_file_is_left_out_only_if_a_pattern_adds_it(tmp_path):
     files = [tmp_path / "test.jsonl", tmp_path / "train.jsonl"]
     for file in files:
         file.write_text("{}")
-    with pytest.warns(jd.ResultWarning, match="are trained on: test.jsonl;"):
-        assert sources.find(tmp_path / "*.jsonl").files == files
+    with pytest.warns(jd.ResultWarning, match="not trained on: test.jsonl;"):
+        assert sources.find(tmp_path / "*.jsonl").files == files[1:]
     assert sources.find(files).files == files
 
 

@@ -1,6 +1,5 @@
-"""Training tables that overlap or disagree get a warning or an error that names the fix."""
+"""Training tables that disagree get a warning or an error that names the fix."""
 
-import numpy as np
 import pytest
 
 import jaxdist as jd
@@ -12,17 +11,6 @@ def read_tables(folder, **tables):
     for name, rows in tables.items():
         (folder / f"{name}.csv").write_text("\n".join(["x,y", *rows]))
     return jd.tasks.table(folder, label="y", workers=2)
-
-
-@pytest.mark.parametrize("others", [{}, {"b": ROWS[60:]}])
-def test_a_table_that_contains_others_gets_a_warning(tmp_path, others):
-    with pytest.warns(jd.ResultWarning, match="all.csv repeats rows of a.csv"):
-        read_tables(tmp_path, a=ROWS[:60], all=ROWS, **others)
-
-
-def test_rows_that_are_equal_by_chance_get_no_warning(tmp_path):
-    random = np.random.default_rng(0)
-    read_tables(tmp_path, **{name: random.choice(ROWS, 40) for name in "abcdef"})
 
 
 @pytest.mark.parametrize("classes", [(0, 1), ("cat", "dog")])

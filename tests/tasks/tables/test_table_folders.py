@@ -8,7 +8,6 @@ import pytest
 from pyarrow import csv, parquet
 
 import jaxdist as jd
-from jaxdist.tasks.sentiment_analysis import rated_texts
 from jaxdist.tasks.tables import dataset
 from jaxdist.utils import data_versions
 
@@ -66,26 +65,29 @@ def test_a_test_table_next_to_the_training_table_is_not_trained_on_silently():
         assert list_splits("k", test) == (["train.csv"], ["test.csv"])
         with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
             assert list_splits("k", test)[0] == ["test.csv", "train.csv"]
-    with pytest.warns(jd.ResultWarning, match="trained on: test.csv"):
-        list_splits("k")
-    list_splits(["k/train.csv", "k/test.csv"])
+    with pytest.warns(jd.ResultWarning, match="not trained on: test.csv"):
+        assert list_splits("k")[0] == ["train.csv"]
+    assert list_splits(["k/train.csv", "k/test.csv"])[0] == ["train.csv", "test.csv"]
+
+
+def test_a_test_file_is_not_trained_on_under_any_name():
+    write("d/a.csv", "d/b.csv", "d/blood_test.csv")
+    Path("d/soft.csv").symlink_to("b.csv")
+    Path("hard.csv").hardlink_to("d/b.csv")
+    for files in ("d/[ab]*.csv", ["d/a.csv", "d/blood_test.csv", "d/soft.csv", "hard.csv"]):
+        assert list_splits(files, "d/b.csv") == (["a.csv", "blood_test.csv"], ["b.csv"])
+    with pytest.raises(jd.Refused, match="all training files are also test files"):
+        list_splits("d/b.csv", "hard.csv")
+    with data_versions.use_version(3), pytest.warns(jd.ResultWarning, match="its test files"):
+        assert list_splits("d/?.csv", "d/b.csv")[0] == ["a.csv", "b.csv"]
 
 
 def test_the_folders_of_splits_are_not_pooled_silently():
     write("s/train/a.csv", "s/test/a.csv", "s/val/a.csv")
-    with pytest.warns(jd.ResultWarning, match="trained on: test/a.csv, val/a.csv"):
-        assert list_splits("s/**/*.csv")[0] == ["test/a.csv", "train/a.csv", "val/a.csv"]
+    with pytest.warns(jd.ResultWarning, match="not trained on: test/a.csv, val/a.csv"):
+        assert list_splits("s/**/*.csv")[0] == ["a.csv"]
     with pytest.warns(jd.ResultWarning, match="left out: test/a.csv"):
         assert list_splits("s", "s") == (["train/a.csv"], ["val/a.csv"])
-
-
-def test_copies_of_a_table_get_a_warning():
-    for name in ("d/a.csv", "d/a (1).csv", "d/a.parquet"):
-        write(name)
-    with pytest.warns(jd.ResultWarning, match="a.csv has the same .* a.parquet has the same"):
-        load("d")
-    with pytest.warns(jd.ResultWarning, match="a.csv has the same rows"):
-        rated_texts.table("d/*.csv", text="x", rating="y")
 
 
 def test_an_empty_part_is_skipped():
@@ -99,6 +101,10 @@ def test_an_empty_part_is_skipped():
 def test_a_test_table_without_the_label_column_has_hidden_labels():
     write("k/train.csv")
     write("k/test.csv", columns=["x"])
-    for files, test in (("k/train.csv", "k/test.csv"), ("k", "k"), ("k", None)):
+    for files, test in (
+        ("k/train.csv", "k/test.csv"),
+        ("k", "k"),
+        (["k/train.csv", "k/test.csv"], None),
+    ):
         with pytest.raises(jd.Refused, match="test.csv has no column 'y', as if the labels"):
             list_splits(files, test)

@@ -1,15 +1,16 @@
 """Recordings in a folder, with a transcript next to each or with a table of transcripts."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from jaxdist.data import tfds
 from jaxdist.data.readers.byte_streams import strip_compression
-from jaxdist.data.readers.data_folders import warn_of_mixed_splits
 from jaxdist.data.readers.file_search import find_files
+from jaxdist.data.readers.held_out_files import leaves_out
+from jaxdist.data.split_names import name_folder_split
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.speech_recognition.sounds.prepared import unpacked
@@ -52,7 +53,7 @@ def load(
     """Finds the audio files in a folder and its subfolders, and the transcript of each.
 
     No audio file is opened. The formats are those of libsndfile: WAV, FLAC, MP3, Ogg, Opus, AIFF, GSM and
-    others.
+    others. Next to a training split, the subfolders and tables that are named like test data are left out.
 
     Args:
       folder: the folder of the audio files, or the name of a data set that TFDS has prepared, such as
@@ -87,7 +88,7 @@ def load(
     sounds = [Path(match.path) for match in find_files([root], select=select_sounds)]
     if not sounds:
         raise Refused(_no_sounds(root, files))
-    transcripts = _transcripts(
+    transcripts, tested = _transcripts(
         root, files, sounds, texts, None if by == FOLDER else by, column, encoding, sheet
     )
     voices = {
@@ -103,8 +104,15 @@ def load(
             "transcript",
             stacklevel=2,
         )
-    subfolders = {sounds[i].parent for i in spoken}
-    warn_of_mixed_splits([os.path.relpath(path, root) for path in subfolders])
+    subfolders = {i: str(sounds[i].parent.relative_to(root)) for i in spoken}
+    test_folders = _find_test_splits(subfolders.values())
+    spoken = {
+        i: x for i, x in spoken.items() if i not in tested and subfolders[i] not in test_folders
+    }
+    if not spoken:
+        raise Refused(
+            f"all audio files of {root} are test data; write texts='train.tsv' to name a table"
+        )
     names = sorted({voices[i] for i in spoken})
     numbers = [names.index(voices[i]) for i in spoken]
     return Recordings(
@@ -121,8 +129,8 @@ def _transcripts(
     column: str | None,
     encoding: str | None,
     sheet: str | None,
-) -> dict[int, Transcript]:
-    """The transcripts of the audio files, by their indices."""
+) -> tuple[dict[int, Transcript], set[int]]:
+    """The transcripts of the audio files by their indices, and the files that a test table names."""
     if texts is not None:
         tables = [Path(match.path) for match in find_files([texts])]
     else:
@@ -134,7 +142,7 @@ def _transcripts(
             if (file := sound.with_suffix(ending)) in known
         }
         if beside and by is None:
-            return {i: Transcript(text_of(file, encoding)) for i, file in beside.items()}
+            return {i: Transcript(text_of(file, encoding)) for i, file in beside.items()}, set()
         tables = _find_tables(files)
     if not tables:
         raise Refused(f"{root} has {len(sounds)} audio files and no transcripts; {WRITE}")
@@ -150,8 +158,8 @@ def _transcripts(
         for table, made in named.items()
         if any(letter.isalpha() for each in made.values() for letter in each.text)
     ]
-    if texts is None:
-        warn_of_mixed_splits([table.name for table in worded])
+    test_tables = _find_test_splits(table.name for table in worded) if texts is None else ()
+    tested = {i for table in worded if table.name in test_tables for i in named[table]}
     transcripts: dict[int, Transcript] = {}
     for table in worded or named:
         transcripts |= read(table, by=by, column=column) if by or column else named[table]
@@ -160,7 +168,14 @@ def _transcripts(
             f"{tables[0]} names none of the {len(sounds)} audio files of {root}: expected a row such as "
             f"{sounds[0].name},what is said in it"
         )
-    return transcripts
+    return transcripts, tested
+
+
+def _find_test_splits(names: Iterable[str]) -> set[str]:
+    """The folders or tables to leave out. Without a training split, Dev and Val may be speakers."""
+    splits = {name: name_folder_split(name) for name in set(names)}
+    held_out = sorted(name for name, split in splits.items() if split in ("validation", "test"))
+    return set(held_out) if "train" in splits.values() and leaves_out(held_out) else set()
 
 
 def _find_tables(files: Sequence[Path]) -> list[Path]:

@@ -10,6 +10,7 @@ import numpy as np
 
 from jaxdist.data import split
 from jaxdist.errors import Refused
+from jaxdist.tasks import copies
 from jaxdist.tasks.language_modeling import text_hashes
 
 OFTEN = 10  # A transcript that one speaker says this many times is taken to be a command.
@@ -54,7 +55,7 @@ def held_out(recordings: Recordings, *, one_in: int = 10) -> tuple[Recordings, R
     """Splits recordings into a training set and a test set, which have different transcripts.
 
     The exception is spoken commands, most of which each voice says ten times or more. They appear in both
-    sets, because recordings are chosen instead of transcripts.
+    sets, because recordings are chosen instead of transcripts. Equal files are then on one side.
 
     Args:
       recordings: all recordings.
@@ -66,12 +67,13 @@ def held_out(recordings: Recordings, *, one_in: int = 10) -> tuple[Recordings, R
     voices, names = recordings.voices.tolist(), [*recordings.texts]
     pairs = [*zip(voices, names, strict=True)]
     times = Counter(pairs)
+    commands: list[int] = []
     if times and np.median([*times.values()]) >= OFTEN:
         paths = [*map(os.path.abspath, recordings.files)]
         root = os.path.commonpath(paths)
-        for i, pair in enumerate(pairs):
-            if times[pair] >= OFTEN:
-                names[i] = os.path.relpath(paths[i], root)
+        commands = [i for i, pair in enumerate(pairs) if times[pair] >= OFTEN]
+        for i in commands:
+            names[i] = os.path.relpath(paths[i], root)
     different = Counter(voice for voice, _ in {*zip(voices, names, strict=True)})
     for voice, name in enumerate(recordings.names):
         if different[voice] < 2:
@@ -79,6 +81,13 @@ def held_out(recordings: Recordings, *, one_in: int = 10) -> tuple[Recordings, R
                 f"{name or 'the folder'} has {voices.count(voice)} recordings of one text: expected more"
             )
     test = text_hashes.held_out(names, recordings.voices, one_in=one_in)
+
+    originals = copies.find_equal_files([recordings.files[i] for i in commands])
+    if copies.needs_new_split(originals, test[commands]):
+        for i, original in zip(commands, originals, strict=True):
+            names[i] = names[commands[original]]
+        with_copies = text_hashes.held_out(names, recordings.voices, one_in=one_in)
+        test = with_copies if with_copies.any() else test
     return recordings.take(np.flatnonzero(~test)), recordings.take(np.flatnonzero(test))
 
 

@@ -1,0 +1,77 @@
+"""Chooses the test rows of a table that comes without any."""
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from jaxdist.data import split
+from jaxdist.data.readers.cells import Cells
+from jaxdist.tasks import copies
+from jaxdist.tasks.tables import fitting
+
+# One row in ONE_IN is held out for testing, but at most about MOST rows per worker.
+ONE_IN = 5
+MOST = 10_000
+FEW_COMBINATIONS = 100
+RARE_TEXT = -2
+
+
+def hold_out_rows(
+    inputs: Sequence[Cells], strata: np.ndarray, branches: Cells | None, *, seed: int
+) -> np.ndarray:
+    """Marks a fifth of each worker's rows, or about 10,000. Rows with equal inputs are on one side.
+
+    The label is not compared, because inputs that were learned only with other labels are no fair test.
+
+    Args:
+      inputs: the columns besides the label.
+      strata: int [rows]. Each stratum is split in the same proportion, and -1 leaves a row out.
+      branches: the name of each row's worker, if the workers have names.
+      seed: the seed of the split.
+    """
+    known = np.flatnonzero(strata >= 0)
+    classes = strata[known].astype(np.int64)
+    owners = np.zeros_like(known) if branches is None else branches.values[known].astype(np.int64)
+    sizes = np.bincount(owners)
+
+    def choose(rows: np.ndarray) -> np.ndarray:
+        is_chosen = np.zeros(len(rows), bool)
+        row_owners = owners[rows]
+        for owner in np.flatnonzero(np.bincount(row_owners) > 1):
+            is_own = row_owners == owner
+            one_in = max(ONE_IN, int(sizes[owner]) // MOST)
+            is_chosen[is_own] = split.held_out(classes[rows[is_own]], one_in=one_in, seed=seed)
+        return is_chosen
+
+    is_test = np.zeros(len(strata), bool)
+    if _has_few_combinations(inputs, known):
+        is_test[known] = choose(np.arange(len(known)))
+    else:
+        originals = copies.find_equal_rows((_select_seen(x, known) for x in inputs), len(known))
+        is_test[known] = copies.hold_out_with_copies(
+            originals, classes * len(sizes) + owners, choose
+        )
+    return is_test
+
+
+def _select_seen(cells: Cells, rows: np.ndarray) -> np.ndarray:
+    """The values as the model sees them, to which all texts that are too rare for a category are equal."""
+    values = cells.values[rows]
+    if cells.kind != "text":
+        return values
+    is_rare = np.bincount(values + 1)[values + 1] < fitting.FEWEST
+    return np.where(is_rare & (values >= 0), RARE_TEXT, values)
+
+
+def _has_few_combinations(inputs: Sequence[Cells], rows: np.ndarray) -> bool:
+    """Whether different cases must have equal inputs, as with only a sex and a blood group.
+
+    Such rows are no copies, and holding out all of a kind would keep the model from learning it.
+    """
+    most = min(FEW_COMBINATIONS, len(rows) // 2)
+    combinations = 1
+    for cells in inputs:
+        combinations *= len(np.unique(_select_seen(cells, rows)))
+        if combinations > most:
+            return False
+    return True
