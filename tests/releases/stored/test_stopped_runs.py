@@ -30,6 +30,7 @@ import jaxdist as jd
 # Since release 0.5.0 a checkpoint tells that its run is unfinished, which these runs are.
 pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
 pytestmark += [pytest.mark.filterwarnings("ignore:the trained weights are bfloat16")]
+pytestmark += [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
 # The runs have recorded the bytecode of this Python, and the equations of its JAX.
 if sys.version_info[:2] != (3, 11):
     pytestmark += [pytest.mark.filterwarnings("ignore:the run is kept, although it differs")]
@@ -104,7 +105,6 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
     [essential_if((release, folder) in JOINT_IN_CI, release, folder) for release, folder in JOINT],
 )
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:this run keeps its data as jaxdist 0.7 .* have a copy")
 def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tmp_path):
     jobs = {name: unpack(release, name, tmp_path)[0] for name in MEETINGS[folder][2]}
     unpack(release, folder, tmp_path)
