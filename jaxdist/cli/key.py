@@ -1,8 +1,6 @@
 """jaxdist key: makes the keys with which the sites of jd.Joint seal and sign their messages."""
 
-import json
 import os
-import re
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +9,7 @@ from jaxdist.cli.types import FILE
 from jaxdist.errors import Refused
 from jaxdist.sites import key_files, sealing
 from jaxdist.storage import paths
+from jaxdist.storage.toml_options import format_key
 
 
 def run(
@@ -48,10 +47,8 @@ def run(
 def _create_named_key(file: Path, name: str) -> None:
     if not name.strip() or not name.isprintable():
         raise Refused(f"--name {name!r}: expected the name of this site; write --name north")
-    if not re.fullmatch(r"[A-Za-z0-9_-]+", name):
-        name = json.dumps(name, ensure_ascii=False)
     private_key, public_key = key_files.new_signing_key()
-    line = f'{name} = "{public_key}"'
+    line = f'{format_key(name)} = "{public_key}"'
     _create_pair(file, private_key, line)
     printing.row("line for [members]", line)
     printing.row("to use it", f"--options consortium.toml --signing-key-file {file}")

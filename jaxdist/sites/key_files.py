@@ -7,10 +7,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.sites import sealing
 from jaxdist.sites.signing import Signer, SiteIdentity
 from jaxdist.storage import home, paths
+from jaxdist.storage.text_files import as_utf8
 from jaxdist.storage.toml_options import read_options
 
 if TYPE_CHECKING:
@@ -155,7 +157,11 @@ def read_members(file: File) -> list[SiteIdentity]:
 
 
 def _read_public_text(file: File) -> str:
-    text = sealing.read_text(home.expand_home(os.fspath(file)), advice=MEMBERS_ADVICE)
+    try:
+        content = limits.file_bytes(home.expand_home(os.fspath(file)), limits.SMALL_FILE_BYTES)
+    except OSError as error:
+        raise Refused(f"{file} cannot be read: {error.strerror}; {MEMBERS_ADVICE}") from None
+    text = as_utf8(content).decode(errors="replace")
     if "PRIVATE KEY" in text:
         raise Refused(
             f"{file} holds a private key, which must be replaced if it has left its site: expected the "

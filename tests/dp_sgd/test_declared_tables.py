@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import tomllib
 import warnings
 
 import numpy as np
@@ -32,6 +33,20 @@ def test_a_schema_gives_the_same_inputs_however_it_is_saved(tmp_path):
         examples = table(schema=schema).stream.examples
         np.testing.assert_allclose(examples["features"][:3], expected, rtol=1e-6)
         assert examples["label"][:3].tolist() == [1, 0, 1]
+
+
+@pytest.mark.parametrize("text", ['ill = ["no", "yes"]\nward =\u00a0["a"]', '{\n"ill":\u00a0[]}'])
+def test_a_no_break_space_in_a_schema_is_named(tmp_path, text):
+    (tmp_path / "a").write_text(text, "utf-8")
+    with pytest.raises(jd.Refused, match="line 2, column 7 has a no-break space"):
+        table(schema=tmp_path / "a")
+
+
+@pytest.mark.parametrize("label", ["is ill", "größe", "a.b", 'say "yes"'])
+def test_the_suggested_line_for_a_label_is_toml(label):
+    with pytest.raises(jd.Refused, match="lacks the label") as error:
+        jd.tasks.table(ROWS, label=label, schema=SCHEMA)
+    assert tomllib.loads(str(error.value).partition("such as ")[2]) == {label: ["no", "yes"]}
 
 
 def test_another_row_changes_only_its_own_example():

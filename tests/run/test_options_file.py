@@ -81,6 +81,8 @@ def test_a_flag_replaces_an_entry_in_any_spelling():
         ("a = " + "[" * 5000 + "]" * 5000, "100 levels of nesting"),
         ("help = true", "the name of an option"),
         ("steps: 3", "is not TOML .*line 1"),
+        ("seed = 1\nsteps\u00a0= 3", r"line 2, column 6 has a no-break space \(U\+00A0\)"),
+        ("label = \u201cill\u201d", "left double quotation mark"),
         ("save_every = 1\nsave-every = 2", "twice"),
     ],
     ids=lambda text: text[:30],

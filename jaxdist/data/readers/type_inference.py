@@ -1,14 +1,15 @@
 """Infers the type of a text column: numbers or dates in any locale, booleans, or plain text."""
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from jaxdist.data.readers.cells import MISSING, Cells, Kind, from_texts, number_as_text, plain
 from jaxdist.data.readers.dates import day, short_years_first
-from jaxdist.data.readers.numerals import numeral
+from jaxdist.data.readers.numerals import Numeral, numeral
 from jaxdist.errors import Refused
 
 YES_NO = (
@@ -24,6 +25,7 @@ EXPONENT, DASH = re.compile(r"\d+[eE]\d+"), re.compile(r"\s[^\w\s]?-\s\s+[^\w\s]
 # These markers of missing values may also name classes: no damage, no party; north and south, new and old.
 NAMES, LETTERS = {"none", "nil"}, ({"s", "n"}, {"o", "n"})
 MANY = 20  # A column with more distinct numbers is not a list of categories.
+MOST_UNITS = 5  # Further words after a number are the rest of a name.
 AMBIGUOUS = {
     "number": "its separator may mark decimals or thousands; write decimal='.' or decimal=','",
     "date": "the day or the month may come first; write day_first=True or day_first=False",
@@ -270,6 +272,7 @@ def _numbers(
     """Parses strings as numbers with a unit, or says why they are neither numbers nor categories."""
     if cells.kind != "text" or not cells.texts or any(map(CODE.fullmatch, cells.texts)):
         return None, "", None
+    read = [numeral(text) for text in cells.texts]
     codes = [i for i, text in enumerate(cells.texts) if EXPONENT.fullmatch(text)]
     if codes:
         text = cells.texts[codes[0]]
@@ -277,22 +280,20 @@ def _numbers(
             f"{_first(cells, codes[0], place)}: {name} holds {text}, which may be a name or a number: write "
             f"categories=[{name!r}], or {float(text):g}"
         )
-        return None, "", mixed if len(cells.texts) - len(codes) > MANY else None
-    read = [numeral(text) for text in cells.texts]
+        others = [
+            None if EXPONENT.fullmatch(x) else y for x, y in zip(cells.texts, read, strict=True)
+        ]
+        return None, "", mixed if _is_mostly_numeric(cells, others) else None
     # Zero is the same in every unit.
-    units = [
-        None if number is None else number.unit
-        for number in read
-        if not number or number.point != 0
-    ]
-    usual = max({*units} - {None}, key=units.count, default="")
+    units = Counter(number.unit for number in read if number and number.point != 0)
+    usual = max(units, key=units.__getitem__, default="")
     odd = next(
         (i for i, x in enumerate(read) if x is None or (x.unit != usual and x.point != 0)), None
     )
     if odd is None:
         ways = [np.array([x and x[way] for x in read], np.float64) for way in (0, 1)]
         return Reading(*ways), usual or "", None
-    if len(read) - read.count(None) <= MANY:
+    if not _is_mostly_numeric(cells, read):
         return None, "", None
     return (
         None,
@@ -305,6 +306,14 @@ def _numbers(
             * (not is_label)
         ),
     )
+
+
+def _is_mostly_numeric(cells: Cells, numerals: Sequence[Numeral | None]) -> bool:
+    """Whether most texts, or most cells, are numbers in a few units. Titles and addresses are not."""
+    units = dict(Counter(x.unit for x in numerals if x).most_common(MOST_UNITS))
+    is_number = np.array([x is not None and x.unit in units for x in numerals])
+    is_in_cell = is_number[cells.values[cells.values >= 0]]
+    return bool(is_number.sum() > MANY and max(is_number.mean(), is_in_cell.mean()) > 0.5)
 
 
 def _dates(cells: Cells) -> Reading | None:

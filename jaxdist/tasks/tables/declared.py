@@ -12,6 +12,7 @@ from jaxdist.data import split
 from jaxdist.data.readers.sheet import Sheet, finder
 from jaxdist.data.readers.type_inference import Locale, infer_types, value_of
 from jaxdist.errors import Refused
+from jaxdist.storage.toml_options import format_key
 from jaxdist.tasks.tables import schema as schemas
 from jaxdist.tasks.tables.columns import Columns, Feature
 from jaxdist.tasks.tables.dataset import Dataset, Options, sheets_of
@@ -37,7 +38,7 @@ def load(
     features = {x.name: x for x in schemas.features_of(schema)}
     if (name := finder(features)(label)) is None:
         raise Refused(
-            f'the schema lacks the label {label}; add a line such as {label} = ["no", "yes"]'
+            f'the schema lacks the label {label}; add a line such as {format_key(label)} = ["no", "yes"]'
         )
     target = _as_label(features.pop(name))
     person = schemas.find_person_column(schema)

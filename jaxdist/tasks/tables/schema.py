@@ -15,7 +15,7 @@ from jaxdist import limits
 from jaxdist.data.readers.cells import MISSING, spelling
 from jaxdist.data.readers.numerals import PERCENT
 from jaxdist.errors import Refused
-from jaxdist.storage.toml_options import parse_toml, read_text
+from jaxdist.storage.toml_options import check_character, format_key, parse_toml, read_text
 from jaxdist.tasks.tables.columns import Feature
 from jaxdist.utils.arguments import is_count
 
@@ -64,8 +64,9 @@ def find_person_column(schema: Any) -> PersonColumn | None:
     rows = fields.pop("rows", PERSON_ROWS)
     if fields != {"person": True} or not is_count(rows) or rows > MOST_PERSON_ROWS:
         raise Refused(
-            f"the schema has {name} = {columns[name]!r:.80}: write {name} = {{person = true}}, or "
-            f"{{person = true, rows = 50}} with 1 to {MOST_PERSON_ROWS:,} rows in a step"
+            f"the schema has {name} = {columns[name]!r:.80}: write {format_key(str(name))} = "
+            f"{{person = true}}, or {{person = true, rows = 50}} with 1 to {MOST_PERSON_ROWS:,} rows in a "
+            "step"
         )
     return PersonColumn(str(name), int(rows))
 
@@ -93,11 +94,13 @@ def _as_json_value(value: Any, text: str) -> Any:
 def _read(name: str | os.PathLike[str]) -> Any:
     try:
         text = read_text(name)
-        parse = limits.parsed_json if text.lstrip().startswith("{") else parse_toml
-        entries = parse(text, name)
     except OSError as error:
         raise Refused(f"the schema {name} cannot be read: {error.strerror}") from None
+    parse = limits.parsed_json if text.lstrip().startswith("{") else parse_toml
+    try:
+        entries = parse(text, name)
     except (json.JSONDecodeError, tomllib.TOMLDecodeError) as error:
+        check_character(text, error, name)
         raise Refused(
             f"the schema {name} is neither TOML nor JSON ({error}); write lines such as {EXAMPLE}, and put "
             "quotes around a name with spaces"
@@ -153,6 +156,7 @@ def _categories(name: str, values: Any) -> tuple[str, ...]:
     if marks := [x for x in texts if x.strip().casefold() in MISSING]:
         raise Refused(
             f"the schema lists {marks[0]!r} in {name}, which is read as a missing value; rename it in the "
-            f"table, or, for an input, write {name} = {{categories = [...], missing = true}} without it"
+            f"table, or, for an input, write {format_key(name)} = {{categories = [...], missing = true}} "
+            "without it"
         )
     return texts

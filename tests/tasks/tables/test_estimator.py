@@ -10,6 +10,8 @@ import pytest
 from sklearn import inspection, metrics
 
 import jaxdist as jd
+from jaxdist.data.readers.cells import Cells
+from jaxdist.tasks.tables.identifiers import is_identifier
 
 AGES = np.random.default_rng(0).normal(50, 10, 200).round(1)
 IS_ILL = AGES > 52
@@ -171,6 +173,12 @@ def test_an_identifier_gets_a_warning_that_names_the_fix(name, values):
     with pytest.warns(jd.ResultWarning, match=rf"an identifier.*drop=\['{name}'\]"):
         jd.tasks.table(frame, label="ill")
     jd.tasks.table(frame, label="ill", drop=[name])
+
+
+def test_the_formula_of_a_gas_is_no_identifier():
+    cells = Cells("number", np.arange(200.0) % 60)
+    names = ["PT08.S4(NO2)", "NO2", "NO", "Sensor (NO)", "PT08.S3(NO)", "CUSTOMER_NO", "Order No."]
+    assert [name for name in names if is_identifier(name, cells)] == names[-2:]
 
 
 def test_measurements_and_declared_categories_are_no_identifiers():

@@ -350,6 +350,36 @@ def test_an_ambiguous_cell_is_rejected_with_its_line_number(kind, tmp_path):
         load(file, label="bad", by=None)
 
 
+@pytest.mark.parametrize(
+    "texts",
+    [
+        [f"{1900 + i}" for i in range(30)] + [f"Film {i}" for i in range(300)],
+        [f"{i} Days" for i in range(30)] + [f"Film {i}" for i in range(300)],
+        ["1E05"] + [f"Film {i}" for i in range(329)],
+        [f"{i} {'ABCDEFGHIJKLMNOPQRST'[i % 20]} Street" for i in range(330)],
+    ],
+    ids=["numbers", "first words", "exponent", "addresses"],
+)
+def test_names_of_which_some_begin_with_a_number_are_texts(texts):
+    made = load(
+        {"title": texts, "x": np.arange(330) / 7, "bad": [0, 1] * 165}, label="bad", by=None
+    )
+    assert "title has too many different texts" in made.notes[0]
+
+
+@pytest.mark.parametrize(
+    "texts",
+    [
+        [f"{i + 1} {('kg', 'lb', 'g')[i % 3]}" for i in range(330)],
+        [f"{i % 29}" for i in range(290)] + [f"note {i}" for i in range(40)],
+    ],
+    ids=["units", "notes"],
+)
+def test_numbers_with_other_units_or_with_notes_are_rejected(texts):
+    with pytest.raises(jd.Refused, match="and elsewhere numbers such as"):
+        load({"dose": texts, "bad": [0, 1] * 165}, label="bad", by=None)
+
+
 def test_a_header_in_angle_brackets_is_no_web_page(tmp_path):
     file = tmp_path / "prices.csv"
     file.write_text("<OPEN>,<UP>\n" + "".join(f"{i * i}.5,{i % 2}\n" for i in range(40)))
