@@ -37,7 +37,7 @@ def train_sites(network: Network, megabits: float, **options: Any) -> dict[str, 
     """Runs `jaxdist train` at each site, on a quarter of the files. The link stays slow to the end."""
     files = corpus()
     command = [sys.executable, "-m", "jaxdist", "train", CONFIG, *format_flags(options).split()]
-    command += ["--sites", SITES, "--workers", SITES, "--folder", network.bucket()]
+    command += ["--sites", SITES, "--workers", SITES, "--folder", network.bucket(), "--unencrypted"]
     network.limit(megabits)
     for site in range(SITES):
         mine = "--site", site, "--workdir", site, "--file", *files["train"][site::SITES]

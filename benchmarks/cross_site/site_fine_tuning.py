@@ -50,7 +50,7 @@ def train(network: Network, model: str, megabits: float, options: dict[str, Any]
     """Returns the metrics records and the peak memory of each site."""
     files, cores = corpus(), sorted(os.sched_getaffinity(0))
     command = [sys.executable, "-m", "jaxdist", "train", ROOT / "configs" / "language_model.py"]
-    command += ["--model", model, "--sites", SITES, "--folder", network.bucket()]
+    command += ["--model", model, "--sites", SITES, "--folder", network.bucket(), "--unencrypted"]
     command += [*format_flags(RECIPE | options).split(), "--held-out", *files["test"][:4]]
     network.limit(megabits)
     for site in range(SITES):

@@ -44,7 +44,7 @@ class Recipe(NamedTuple):
 
 
 RECIPES = {
-    "diloco": Recipe(diloco(), {"min_sites": SITES}),
+    "diloco": Recipe(diloco()),
     "federated": Recipe(jd.federated(optax.sgd(0.1), local_steps=PERIOD)),
     "ring": Recipe(jd.local_sgd(INNER, period=PERIOD), {"topology": jd.topology.ring(SITES)}),
     "early_stopping": Recipe(
@@ -61,7 +61,7 @@ RECIPES = {
     "sparse": Recipe(jd.diloco(INNER, optax.sgd(1.0), period=PERIOD), {"compressor": SPARSE}),
     "clip": Recipe(jd.federated(optax.sgd(0.1), local_steps=PERIOD, clip=1.0), is_faulty=True),
     "centered_clipping": Recipe(diloco(reducer=jd.robust.centered_clipping(1.0)), is_faulty=True),
-    "median": Recipe(diloco(reducer=jd.robust.median()), {"min_sites": 3}, is_faulty=True),
+    "median": Recipe(diloco(reducer=jd.robust.median()), is_faulty=True),
 }
 
 

@@ -80,6 +80,7 @@ def experiment(
     timing = {"quorum": 1, "round_seconds": round_seconds} if round_seconds else {}
     place: dict[str, Any] = {"job": job, "jobs": 2, "compressor": COMPRESSORS[compressor], **timing}
     place["key_file"] = key_file or None
+    place["unencrypted"] = not key_file
     return jd.Experiment(
         algorithm=jd.diloco(
             optax.sgd(0.02), optax.sgd(0.7, momentum=0.5, nesterov=True), period=period

@@ -43,9 +43,7 @@ def accuracy(root: Path, seed: int, epsilon: float | None, site: int, *, is_alon
         steps=STEPS,
         workers=stream.workers,
         writers=(),
-        joint=None
-        if is_alone
-        else jd.Joint(root / "shared", site=site, sites=SITES, min_sites=SITES),
+        joint=None if is_alone else jd.Joint(root / "shared", site=site, sites=SITES),
         privacy=epsilon and jd.DPSGD(epsilon=epsilon, delta=1e-5, clip_norm=1, ledger=ledger),
     )
     params = jd.train(experiment, root / str(site), log=lambda line: None).params

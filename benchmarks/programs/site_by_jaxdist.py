@@ -70,6 +70,7 @@ def experiment(
             site=site,
             sites=sites,
             wait_for_restart=False,
+            unencrypted=True,
             signing_key_file=f"site{site}.key" if signed else None,
             members_file="members.txt" if signed else None,
         ),

@@ -36,6 +36,7 @@ from jaxdist.run.config import command_line, config_module, flag_names, grouped_
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.storage import home
 from jaxdist.utils import result_warnings, terminal
+from jaxdist.utils.credentials import conceal_text
 
 ABOUT = (
     "Distributed training for JAX: data parallelism, DiLoCo, federated learning and gossip. jaxdist "
@@ -179,7 +180,8 @@ def _format_help() -> str:
 
 
 def _say(error: str, code: int) -> int:
-    print(terminal.printable(f"jaxdist: {' '.join(error.split())}"), file=sys.stderr)
+    line = conceal_text(" ".join(error.split()))
+    print(terminal.printable(f"jaxdist: {line}"), file=sys.stderr)
     return code
 
 

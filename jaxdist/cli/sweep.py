@@ -16,6 +16,7 @@ from jaxdist.cli.types import LOCAL_FOLDER
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
 from jaxdist.utils import terminal
+from jaxdist.utils.credentials import conceal_words
 
 # Tracing makes many objects that stay alive. With Python's default, searching them takes a tenth of the time.
 OBJECTS_BETWEEN_COLLECTIONS = 50_000
@@ -96,7 +97,7 @@ def run(
         options += ["--until", until] if until else []
         options += ["--one-by-one"] if one_by_one else []
         again = ["jaxdist", "sweep", config, *arguments, *options, "--workdir", str(folder)]
-        printing.row("to continue", shlex.join(again))
+        printing.row("to continue", shlex.join(conceal_words(again)))
         return 0
     print(text)
     printing.row("run folders", folder)

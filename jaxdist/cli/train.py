@@ -17,6 +17,7 @@ from jaxdist.processes.supervise.elastic import world_sizes
 from jaxdist.storage import paths, retries
 from jaxdist.type_aliases import Resume
 from jaxdist.utils import terminal
+from jaxdist.utils.credentials import conceal_words
 
 
 def run(
@@ -164,7 +165,7 @@ def _train_joined(
         where = (
             f"saved step {outcome.step}; to resume" if outcome.step else "saved nothing; to start"
         )
-        log(f"{where}: {shlex.join(again)}")
+        log(f"{where}: {shlex.join(conceal_words(again))}")
     if code := exits.record_stop(outcome.step):
         # The launcher may kill all processes when the first one exits with this code, so wait for the others.
         barriers.wait_for_all("end", outcome.step, folder=folder)

@@ -54,7 +54,7 @@ def _make_lock(
     folder: Path, log: Log, now: Callable[[], tuple[str, int]], is_shared: bool
 ) -> contextlib.AbstractContextManager[Callable[[], None]]:
     if paths.is_remote(folder):
-        return lease.hold_lease(folder, log=log, get_progress=now)
+        return lease.hold_lease(folder, log=log, get_progress=now, is_shared=is_shared)
     return file_lock.hold_lock(
         folder / LOCK, folder=folder, should_keep=(folder / RECORD).exists, is_shared=is_shared
     )

@@ -3,11 +3,9 @@
 from jaxdist.algorithms.base import Algorithm, OuterStep
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
 from jaxdist.errors import Refused
-from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.settings import Joint
 from jaxdist.topology import Topology
-from jaxdist.type_aliases import Log
-from jaxdist.utils.result_warnings import WarningMessage
+from jaxdist.utils.policies import ALL_BY_DEFAULT, Identity
 
 
 def check_joint(
@@ -127,10 +125,26 @@ def count_needed_sites(joint: Joint, outer: OuterStep) -> int:
     return max(outer.reducer.least, for_median)
 
 
-def choose_min_sites(joint: Joint, outer: OuterStep) -> int:
-    """The default of `min_sites`. An aggregator that relies on a majority also needs the whole quorum."""
+def choose_min_sites(joint: Joint, outer: OuterStep, recorded: Identity) -> int:
+    """The sites that a round needs, in a training with the `recorded` facts."""
+    if joint.min_sites is not None:
+        return joint.min_sites
     needed = count_needed_sites(joint, outer)
-    return max(needed, joint.quorum or 1) if needed > 1 else 1
+    if not needs_all_by_default(recorded):
+        return recorded.get("min_sites", needed)
+
+    if joint.quorum is not None:
+        asked = min(joint.quorum, joint.initial_sites or joint.sites)
+    elif not joint.wait_for_restart:
+        asked = 1
+    else:
+        asked = joint.initial_sites or joint.sites
+    return max(asked, needed)
+
+
+def needs_all_by_default(recorded: Identity) -> bool:
+    """False for a training that was begun when one site was enough, and that keeps those terms."""
+    return "jobs" not in recorded or ALL_BY_DEFAULT in recorded
 
 
 def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
@@ -170,23 +184,6 @@ def list_warnings(joint: Joint, algorithm: Algorithm) -> list[str]:
             f"jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
         )
     return warnings
-
-
-def report_protection(shared: Shared, log: Log) -> None:
-    """Says what protects the messages, and warns of a bucket in which anyone could read them."""
-    if shared.signer is not None:
-        log(f"the messages in {shared.root} are signed by each site")
-    is_bucket = getattr(shared.root, "protocol", "") not in ("", "file", "local", "memory")
-    if shared.key is not None:
-        log(f"the messages in {shared.root} are sealed with the key of the sites")
-    elif is_bucket:
-        power = "read" if shared.signer else "read and change"
-        log(
-            WarningMessage(
-                f"whoever has access to {shared.root} can {power} the model; to prevent that, run "
-                "jaxdist key sites.key, and write key_file= at all sites of a new training"
-            )
-        )
 
 
 def _check_topology(joint: Joint, topology: Topology, algorithm: Algorithm) -> None:

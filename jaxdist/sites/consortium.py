@@ -59,6 +59,12 @@ def check_protection(joint: Joint, privacy: DPSGD | None) -> None:
             )
 
 
+def permits_no_key(joint: Joint) -> bool:
+    """Whether the consortium file of a site lets it do without the shared key."""
+    _, entries = _read_file(joint)
+    return entries.get(ENCRYPTED) is False
+
+
 def describe_terms(joint: Joint) -> dict[str, Any]:
     """The fact by which the sites compare their consortium files; empty for a site without one."""
     _, entries = _read_file(joint)

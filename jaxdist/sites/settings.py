@@ -16,6 +16,7 @@ from jaxdist.utils.arguments import check_count, check_number, check_period, is_
 
 # The agreed summaries of the inputs, by the name of the stage, and then by the number of the site.
 Agreed = dict[str, dict[str, Any]]
+SWITCHES = "share_metrics", "wait_for_restart", "unencrypted", "mixed_privacy", "compare_outputs"
 
 
 @dataclass(frozen=True, init=False)
@@ -31,9 +32,10 @@ class Joint:
     continue from their mean over all workers. The sites may have different numbers of devices and processes,
     and need no network connection except to the folder.
 
-    A site that drops out is left out of the outer steps after `deadline_seconds`, and the others wait for it
-    again when it is back. It then takes over the outer parameters and the step of the others, and keeps the
-    moments of its own optimizers. A site may also start later than the others. In each round the sites
+    A training needs all of its sites: if one drops out, the others save after `deadline_seconds`, end with an
+    error, and can be resumed. With `min_sites` they continue without it, and wait for it again when it is
+    back. It then takes over the outer parameters and the step of the others, and keeps the moments of its own
+    optimizers. A site may also start later than the others. In each round the sites
     compare a sketch of their outer parameters. One that has drifted takes over the model of the others, and
     one that computes another outer step ends with an error. A new training needs a new folder.
 
@@ -82,9 +84,9 @@ class Joint:
       weight: the weight of this site in the mean, such as its number of examples. All sites declare one, or
         none does. None means the sum of its `client_weights` or `Task.worker_weights`, or else equal weights.
       min_sites: no round has fewer sites. While too few are there, the others wait; after
-        `deadline_seconds` they save and end with an error, and can be resumed. None means 1, or what a robust
-        aggregator needs: 3 for a median, and its whole `quorum`. A site with `jd.DPSGD` then needs one
-        partner, so that it does not spend its budget alone, unless `quorum` or `initial_sites` is 1.
+        `deadline_seconds` they save and end with an error, and can be resumed. None means all `sites`, unless
+        `quorum` or `initial_sites` names fewer, and 1 with `wait_for_restart=False`. It is then at least 3
+        for a median, and 2 at a site with `jd.DPSGD`, unless `quorum` or `initial_sites` is 1.
       share_metrics: whether this site shares the sums and counts of its evaluations. All sites then record
         the metrics of the pooled examples of those that do, as `NAME/pooled_METRIC`.
       min_examples: an evaluation with fewer examples at this site is not shared.
@@ -109,6 +111,10 @@ class Joint:
         new leaves it out, and gets the model from the others.
       continue_at: the step of the outer state with which such a training begins; the same at all sites.
         `steps` includes the earlier ones. Without it, `continue_from` fails with a list of the stored steps.
+      unencrypted: whether `folder` may be a bucket although the sites have no key.
+      mixed_privacy: whether sites with and without `jd.DPSGD` may train together.
+      compare_outputs: whether to reject this site if its initial model, or without `Task.predict` its loss,
+        gives other outputs on made-up inputs than that of the first site.
 
     Raises:
       Refused: `site` is out of range, a number is not positive, or `compressor` is not a compressor.
@@ -145,6 +151,9 @@ class Joint:
     members_file: str | os.PathLike[str] | None = None
     continue_from: str | os.PathLike[str] | None = None
     continue_at: int | None = None
+    unencrypted: bool = False
+    mixed_privacy: bool = False
+    compare_outputs: bool = True
 
     def __init__(
         self,
@@ -172,6 +181,9 @@ class Joint:
         members_file: str | os.PathLike[str] | None = None,
         continue_from: str | os.PathLike[str] | None = None,
         continue_at: int | None = None,
+        unencrypted: bool = False,
+        mixed_privacy: bool = False,
+        compare_outputs: bool = True,
     ) -> None:
         # The earlier names take precedence, because `dataclasses.replace(joint, job=1)` passes both.
         arguments = {
@@ -226,7 +238,7 @@ class Joint:
         if self.weight is not None:
             check_number("weight", self.weight, write="weight=len(examples)", zero=False)
         object.__setattr__(self, "min_examples", check_count("min_examples", self.min_examples))
-        for name in ("share_metrics", "wait_for_restart"):
+        for name in SWITCHES:
             if not isinstance(getattr(self, name), bool):
                 raise Refused(f"{name}={getattr(self, name)!r}: expected True or False")
         if self.route not in (None, "gather", "exchange"):

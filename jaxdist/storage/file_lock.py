@@ -51,7 +51,7 @@ def hold_lock(
         and
         the folders created for it are removed.
       is_shared: whether the file gets the permissions of its folder, so that other users can call `is_free`.
-        Otherwise it is private, because whoever can read it can also lock it.
+        It then lacks the host name. Otherwise it is private, because whoever can read it can also lock it.
 
     Yields:
       `assert_lock_held()`: raises `NoRoom` if this process no longer holds the lock.
@@ -60,7 +60,7 @@ def hold_lock(
       Refused: another process holds the lock, the file cannot be created, or the file system has no locks.
     """
     new_folders = [parent for parent in file.parents if not parent.exists()]
-    lock = _FileLock(file, folder)
+    lock = _FileLock(file, folder, describe_process(is_shared=is_shared))
     try:
         try:
             lock.acquire(activity, is_shared=is_shared)
@@ -79,14 +79,20 @@ def hold_lock(
         lock.release()
 
 
+def describe_process(*, is_shared: bool) -> str:
+    """How a lock names this process. One that other organizations can read does not name the host."""
+    process = f"process {os.getpid()}"
+    return process if is_shared else f"{process} on {socket.gethostname()}"
+
+
 class _FileLock:
     """The open lock file of a folder, with the name and the token of this process in it."""
 
-    def __init__(self, file: Path, folder: Path) -> None:
+    def __init__(self, file: Path, folder: Path, owner: str) -> None:
         self._file = file
         self._folder = folder
         self._owner_pid = os.getpid()
-        self._content = f"process {self._owner_pid} on {socket.gethostname()}\n{TOKEN}\n"
+        self._content = f"{owner}\n{TOKEN}\n"
         self._descriptor: int | None = None
         self._owns_new_file = False
 

@@ -14,7 +14,6 @@ import json
 import math
 import os
 import secrets
-import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -23,7 +22,7 @@ from typing import Any, NamedTuple
 
 from jaxdist import limits
 from jaxdist.errors import NoRoom, Refused
-from jaxdist.storage import conditional_writes, paths, retries
+from jaxdist.storage import conditional_writes, file_lock, paths, retries
 from jaxdist.type_aliases import Log
 from jaxdist.utils import linux
 
@@ -59,6 +58,7 @@ def hold_lease(
     *,
     log: Log = print,
     get_progress: Callable[[], tuple[str, int]] = lambda: ("", 0),
+    is_shared: bool = False,
 ) -> Iterator[Callable[[], None]]:
     """Holds the lock of a folder during the `with` block.
 
@@ -66,6 +66,7 @@ def hold_lease(
       folder: a folder in object storage, created if missing.
       log: called with a message for the user before a wait.
       get_progress: returns the phase and the step, stored in the lock for `jaxdist status`.
+      is_shared: whether others read the lock, who must not learn the host name.
 
     Yields:
       `assert_lock_held()`: raises an OSError if another process has taken the lock over.
@@ -73,7 +74,7 @@ def hold_lease(
     Raises:
       Refused: another process holds the lock, or the store is not writable.
     """
-    lease = _Lease(folder, get_progress)
+    lease = _Lease(folder, get_progress, file_lock.describe_process(is_shared=is_shared))
     try:
         paths.make(folder)
         paths.check_store(folder)
@@ -91,13 +92,15 @@ def hold_lease(
 class _Lease:
     """The lock object of a folder, and the thread that renews it."""
 
-    def __init__(self, folder: Path, get_progress: Callable[[], tuple[str, int]]) -> None:
+    def __init__(
+        self, folder: Path, get_progress: Callable[[], tuple[str, int]], owner: str
+    ) -> None:
         self._folder = folder
         self._file = folder / LOCK
         self._get_progress = get_progress
         self._token = secrets.token_hex(8)
         self._owner = {
-            "who": f"process {os.getpid()} on {socket.gethostname()}",
+            "who": owner,
             "token": self._token,
             "pid": os.getpid(),
             "machine": _identify_machine(),

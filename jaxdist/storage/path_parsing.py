@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from jaxdist.errors import Refused
 from jaxdist.storage import home, retries, time_limits
-from jaxdist.utils import error_texts
+from jaxdist.utils import credentials, error_texts
 
 # The package to install for a URL scheme.
 PACKAGES = {
@@ -57,10 +57,11 @@ def _check_encoding(path: str) -> None:
 
 def parse_url(url: str) -> Path:
     """Makes a `UPath`, and checks that its store responds, unless this job was restarted."""
+    name = credentials.conceal_text(url)
     try:
         from upath import UPath
     except ImportError:
-        raise Refused(f"{url}: URLs need the package universal_pathlib; {INSTALL_HINT}") from None
+        raise Refused(f"{name}: URLs need the package universal_pathlib; {INSTALL_HINT}") from None
 
     scheme = url.split("://")[0]
     path = None
@@ -73,7 +74,7 @@ def parse_url(url: str) -> Path:
     except ImportError as error:
         package = PACKAGES.get(scheme)
         hint = f"run pip install {package}" if package else str(error)
-        raise Refused(f"{url}: no package for {scheme}:// is installed; {hint}") from None
+        raise Refused(f"{name}: no package for {scheme}:// is installed; {hint}") from None
     except Exception as error:
         # Each package has its own errors for an unknown scheme, a missing bucket or a missing permission.
         if path is None:
@@ -85,5 +86,6 @@ def parse_url(url: str) -> Path:
             )
         else:
             hint = "check that the object storage responds, and that the bucket exists"
-        raise Refused(f"{url}: {' '.join(str(error).split())}; {hint}") from None
+        reason = credentials.conceal_text(" ".join(str(error).split()))
+        raise Refused(f"{name}: {reason}; {hint}") from None
     return cast(Path, path)

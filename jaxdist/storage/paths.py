@@ -12,7 +12,8 @@ import operator
 import os
 import secrets
 import shutil
-from collections.abc import Callable, Iterator
+import stat
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
@@ -128,6 +129,23 @@ def make(folder: Path) -> None:
     fs = get_file_system(folder)
     if fs is None or _is_local_disk(fs) or "memory" in _get_schemes(fs):
         folder.mkdir(parents=True, exist_ok=True)
+
+
+def close_to_others(folder: Path, *, own_names: Collection[str] = ()) -> None:
+    """Leaves access to a new folder on a disk to its owner and its group.
+
+    A folder is new if it has only entries with `own_names`. One like /tmp keeps its permissions.
+    """
+    fs = get_file_system(folder)
+    if fs is not None and not _is_local_disk(fs):
+        return
+    local = folder if fs is None else Path(_strip_scheme(folder))
+    # The folder may belong to another user, and some mounts have fixed permissions.
+    with contextlib.suppress(OSError):
+        mode = stat.S_IMODE(local.stat().st_mode)
+        is_new = all(entry.name in own_names for entry in local.iterdir())
+        if is_new and not mode & stat.S_ISVTX:
+            local.chmod(mode & ~stat.S_IRWXO)
 
 
 def children(folder: Path) -> list[Path]:

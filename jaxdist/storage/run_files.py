@@ -44,6 +44,8 @@ END = "end"
 IS_LAST = "is_last"
 # Likewise: a stop has broken off the evaluation of its step, which the next start repeats.
 INTERRUPTED_EVALUATION = "interrupted_evaluation"
+# Likewise: a hook, such as the exchange of a site, has not finished its step, which the next start does.
+INTERRUPTED_HOOK = "interrupted_hook"
 
 
 def status_folder(folder: Path) -> Path:

@@ -202,7 +202,8 @@ class StoredRun:
         end_step, is_last = self.record.get(run_files.END) or (None, None)
         if self.steps is not None and step >= self.steps:
             is_confirmed = step == end_step and is_last
-            return is_confirmed or not self.read_extra(step).get(run_files.INTERRUPTED_EVALUATION)
+            marks = run_files.INTERRUPTED_EVALUATION, run_files.INTERRUPTED_HOOK
+            return is_confirmed or not any(map(self.read_extra(step).get, marks))
         if step == end_step:
             return is_last
         if step in self.earlier_lengths:

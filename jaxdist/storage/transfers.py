@@ -19,6 +19,13 @@ Item = TypeVar("Item")
 FILES_AT_ONCE = 4
 # The parts of a file that are sent at once, of 50 MB each, by URL scheme.
 PARTS_AT_ONCE = {scheme: {"max_concurrency": 2} for scheme in path_parsing.OPTIONS}
+# Once this event is set, `for_each` gives up in the threads that have it in their context.
+ABANDON = contextvars.ContextVar[threading.Event | None]("abandon", default=None)
+POLL_SECONDS = 0.2
+
+
+class Abandoned(Exception):
+    """A transfer was broken off by `ABANDON`. Its requests that are under way may still be carried out."""
 
 
 def upload(
@@ -130,6 +137,9 @@ def for_each(
     """Calls a function on all items, several at a time.
 
     After an error or an interrupt no more are started.
+
+    Raises:
+      Abandoned: the event of `ABANDON` is set.
     """
     items = [*items]
     remaining_items = iter(items)  # All threads take their items from it.
@@ -139,6 +149,7 @@ def for_each(
     def work() -> None:
         try:
             for item in remaining_items:
+                _raise_if_abandoned()
                 function(item)
         except BaseException as error:
             outcomes.put(error)
@@ -166,7 +177,14 @@ def _wait_for_outcome(outcomes: "SimpleQueue[BaseException | None]") -> BaseExce
     """
     while True:
         with contextlib.suppress(Empty):
-            return outcomes.get(timeout=1)
+            return outcomes.get(timeout=POLL_SECONDS)
+        _raise_if_abandoned()
+
+
+def _raise_if_abandoned() -> None:
+    event = ABANDON.get()
+    if event is not None and event.is_set():
+        raise Abandoned
 
 
 @paths.retry_requests

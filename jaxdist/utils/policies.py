@@ -4,6 +4,7 @@ An identity is a dict of named facts, each a JSON value or a digest. The folders
 these dicts, so a name never changes. A fact without a row of its own follows the row "*".
 """
 
+import hashlib
 import math
 import operator
 from collections.abc import Callable, Mapping, Sequence
@@ -29,6 +30,8 @@ NORM, INITIAL = "norm", "initial arrays"
 FIRST_STEP = "continue_at"
 EARLIER_TRAINING = "earlier training"
 TERMS = "consortium file"
+PRIVACY = "differential privacy"
+ALL_BY_DEFAULT = "all sites by default"
 
 
 class Policy(NamedTuple):
@@ -69,6 +72,17 @@ def _other_projections(then: Any, now: Any) -> bool:
     return then != now
 
 
+def digest_if_text(text: str) -> str:
+    """What a site records of a JSON value: a checksum, if it has any text.
+
+    >>> digest_if_text('["benign", "malignant"]'), digest_if_text("[0.5, 2]")
+    ('checksum ...', '[0.5, 2]')
+    """
+    if '"' not in text:
+        return text
+    return f"checksum {hashlib.sha256(text.encode(errors='surrogatepass')).hexdigest()[:16]}"
+
+
 _START = Policy("begins with other parameters", differs=partial(other_sketches, tolerance=1e-2))
 
 # The first pattern that matches a name applies. Differences are reported in this order.
@@ -103,6 +117,7 @@ POLICIES: dict[Kind, dict[str, Policy]] = {
         # Release 0.2.0 recorded NaN among these numbers, which left them unsorted.
         f"{NUMBERS}*": Policy("", (LONGER,), lambda a, b: any(x == x for x in {*a} ^ {*b})),
         f"{FORMULA}*": Policy(may_differ=(LONGER,)),
+        f"{MEANING}*": Policy(differs=lambda then, now: then not in (now, digest_if_text(now))),
         "min_sites": Policy(may_differ=(MEMBER,)),
         "keep.best": Policy(may_differ=(MEMBER,)),
         TERMS: Policy(may_differ=(MEMBER,), differs=None),  # `sites/consortium.py` compares them.

@@ -107,11 +107,12 @@ def test_sites_are_told_what_a_budget_that_lacks_the_last_round_means(tmp_path):
     with pytest.warns(jd.ResultWarning, match=r"step 4: .* covers \d+ of the remaining 12 steps"):
         at_the_end, retired = together(partial(train, 0, 2), partial(train, 1, 2))
     assert at_the_end.startswith("step 16")
-    assert at_the_end.endswith("that of an earlier checkpoint")
+    assert jd.checkpoint.steps(tmp_path / "0/checkpoints")[-1] == 16
     assert retired.startswith("step 12")
-    assert "earlier checkpoint" not in retired
 
     first, second = together(partial(train, 0, 1), partial(train, 1, 1))
     np.testing.assert_array_equal(first.params["w"], second.params["w"])
+    assert first.history["step"].tolist() == [*range(1, 17)]
+    assert first.last["epsilon"] > 0
     # Site 1 has taken no further step, so its last record repeats its last loss.
     assert second.last["loss"] == second.history["loss"].iloc[-2] > 0

@@ -41,7 +41,7 @@ task = jd.tasks.Task(
 options = dict(algorithm=jd.diloco(sgd, sgd, period=2), task=task, workers=2, writers=())
 for steps in (2, 4):
     resumed = jd.train(jd.Experiment(steps=steps, **options), f"{url}/run", log=lambda line: None)
-joint = jd.Joint(f"{url}/sites", site=0, sites=1)
+joint = jd.Joint(f"{url}/sites", site=0, sites=1, unencrypted=True)
 site = jd.train(jd.Experiment(steps=4, joint=joint, **options), f"{url}/site", log=lambda line: None)
 sums = [float(x.params["w"][0]) for x in (resumed, site)]
 workers = jd.execute(options["algorithm"], task.loss_fn, workers=2).local_workers

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 from pathlib import Path
 
 import jax
@@ -119,6 +120,46 @@ def test_a_site_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_r
         assert code == 0, err
     assert_same_model(tmp_path / "0", tmp_path / "1")
     assert [line["step"] for line in runs.lines(tmp_path / "0")] == [*range(1, 61)]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("method", ["PUT", "GET"])
+def test_the_processes_of_a_site_save_during_a_slow_transfer(config, tmp_path, method):
+    is_hanging = threading.Event()
+    is_released = threading.Event()
+    slow_files = f"/messages/{int(method == 'GET')}/arrays/2/"
+
+    def hang(request):
+        is_slow = request["REQUEST_METHOD"] == method and slow_files in request["PATH_INFO"]
+        if is_slow and "Credential=slow" in request["HTTP_AUTHORIZATION"]:
+            is_hanging.set()
+            is_released.wait(120)
+
+    def start(site):
+        options = (*SHORT, "--unencrypted", "--folder", url, "--site", str(site))
+        if site:
+            workdir = str(tmp_path / "1")
+            return runs.start("train", config, *options, "--workdir", workdir, **environment)
+        slow_environment = environment | {"AWS_ACCESS_KEY_ID": "slow"}
+        return runs.launch(config, tmp_path / "0", *options, **slow_environment)
+
+    traffic = object_stores.Traffic()
+    traffic.fault = hang
+    with object_stores.serving("s3", traffic) as environment:
+        url = object_stores.fresh("s3")
+        slow, other = start(0), start(1)
+        try:
+            runs.until(is_hanging.is_set, job=slow)
+            slow.terminate()
+            runs.ended(slow, seconds=60)
+        finally:
+            is_released.set()
+        assert jd.checkpoint.steps(tmp_path / "0/checkpoints") == [20]
+
+        for process in (start(0), other):
+            code, _, err = runs.ended(process)
+            assert code == 0, err
+    assert_same_model(tmp_path / "0", tmp_path / "1")
 
 
 def test_the_processes_of_a_site_end_a_timed_round_at_the_same_step(tmp_path):

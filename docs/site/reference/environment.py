@@ -23,6 +23,9 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_NO_LIMITS": "`1` lifts the [limits](limits.md) on the size of files and options.",
         "JAXDIST_KEY": "The text of the key that [seals the messages](site_security.md) of "
         "`jd.Joint`, unless it has a `key_file`.",
+        "JAXDIST_SECRET_": "With the name of an option appended, as in `JAXDIST_SECRET_HF_TOKEN`: the "
+        "password or token of that option, for commands that call the config of a run again. A run "
+        "[does not record it](run_folder.md#passwords-and-tokens).",
         "JAXDIST_SIGNING_KEY_FILE JAXDIST_MEMBERS_FILE": "The `signing_key_file` and the `members_file` of "
         "`jd.Joint`, unless it has its own.",
         "JAXDIST_DATA_VERSION": "`1` chooses files and held-out examples as jaxdist 0.4 did, `2` as "

@@ -121,6 +121,16 @@ in `metrics.jsonl.parts/` continue `metrics.jsonl`.
 Before you publish a run, remove `status/`, `errors/`, `events/` and `compiled/`, because they may name hosts
 and files.
 
+## Passwords and tokens
+
+The record, the copy of the config, reports and writers of metrics have `<secret>` in place of a password, a
+token or a signature in a URL. The same holds for the value of an option whose name ends in `password`,
+`secret`, `token`, `auth` or `api_key`, or in `_key` if it is a long random text. A tokenizer's `eos_token`
+and the like are no secrets. A run therefore resumes with a new token.
+
+Commands such as `jaxdist eval` call the config again. They read a secret that was given as `--hf-token` from
+the environment variable `JAXDIST_SECRET_HF_TOKEN`.
+
 ## Metrics
 
 Each line of `metrics.jsonl` is a JSON object whose values are numbers.

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from jaxdist.storage import paths
+from jaxdist.utils.credentials import conceal_text
 
 ERRORS = "errors"
 MAX_TRACEBACKS = 20  # The number of tracebacks that are kept.
@@ -80,7 +81,7 @@ def _delete_old_tracebacks(folder: Path) -> None:
 
 
 def redact_secrets(text: str, environment: Mapping[str, str] = os.environ) -> str:
-    """Replaces the values of environment variables that look like secrets by their names.
+    """Replaces the values of environment variables that look like secrets by their names, and hides others.
 
     >>> redact_secrets("no access with s3cr3t-7", {"MY_API_KEY": "s3cr3t-7", "HOME": "access"})
     'no access with [MY_API_KEY]'
@@ -88,4 +89,4 @@ def redact_secrets(text: str, environment: Mapping[str, str] = os.environ) -> st
     for name, value in environment.items():
         if len(value) >= SHORTEST_SECRET and any(word in name.upper() for word in SECRET_WORDS):
             text = text.replace(value, f"[{name}]")
-    return text
+    return conceal_text(text)

@@ -14,6 +14,7 @@ from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
 from jaxdist.run.config import command_line, flag_names, operational, options_file, recipes
 from jaxdist.run.config.config_module import load, source_of
+from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
     config_dependencies,
@@ -27,8 +28,9 @@ from jaxdist.run.record import (
 from jaxdist.run.record.as_json import as_json
 from jaxdist.storage import home, paths, run_files
 from jaxdist.type_aliases import Log, Resume
-from jaxdist.utils import data_versions, package_versions, result_warnings
+from jaxdist.utils import credentials, data_versions, package_versions, result_warnings
 
+SECRET_PREFIX = "JAXDIST_SECRET_"
 OTHER_OPTIONS = (
     "These are the config's options, which can also stand in a TOML file: --options FILE.\n"
     "jaxdist train --help lists --workdir, --resume and others.\n"
@@ -77,13 +79,13 @@ def naming_flags(config: Config) -> contextlib.AbstractContextManager[None]:
 
 
 def record_fields(config: Config) -> dict[str, Any]:
-    """What the record of a run stores about its config."""
+    """What the record of a run stores about its config, which leaves out passwords and tokens."""
     return {
         "config": os.path.abspath(config.path) if config.path else "",
-        "keywords": config.keywords,
-        "arguments": [*config.arguments],
+        "keywords": credentials.conceal(config.keywords),
+        "arguments": credentials.conceal_words(config.arguments),
         "steps": config.experiment.steps,
-        "source": config.source,
+        "source": credentials.conceal_text(config.source),
         "modules": config.modules,
         "data_version": config.data_version,
         **({run_folder.DEFAULTS: dict(config.defaults)} if config.defaults else {}),
@@ -152,7 +154,7 @@ def read(
             opened_before = len(opened)
             expansion = options_file.expand(build, arguments)
             del opened[opened_before:]  # The record gets these options, and no checksum of a key.
-        arguments = expansion.words
+        arguments = _fill_in_secrets(expansion.words)
         with options_file.naming_entry(expansion, partial(check_options, build, path)):
             called = _parse_options(build, path, arguments, keywords)
         own, options = operational.split_keywords(called, parameters)
@@ -185,6 +187,22 @@ def read(
     )
 
 
+def _fill_in_secrets(words: Sequence[str]) -> list[str]:
+    """Takes the passwords and tokens that a recorded command line lacks from the environment."""
+    filled = []
+    for flag in split_flags(words):
+        variable = SECRET_PREFIX + flag.name.replace(".", "_").upper()
+        if any(credentials.MARK in word for word in flag.words) and variable not in os.environ:
+            raise Refused(
+                f"a run does not record the password or token in {' '.join(flag.words)}: put it into the "
+                f"environment variable {variable}"
+            )
+        filled += [
+            word.replace(credentials.MARK, os.environ.get(variable, "")) for word in flag.words
+        ]
+    return filled
+
+
 def check_options(build: Callable[..., Any], path: str, arguments: Sequence[str]) -> None:
     """Rejects unknown options and invalid values as `read` does, but does not call the config's function."""
     _parse_options(build, path, arguments, None)
@@ -213,11 +231,12 @@ def _parse_options(
 
 
 def _as_recorded(called: Mapping[str, Any], keywords: Mapping[str, Any]) -> dict[str, Any]:
-    """The recorded options, with the types of the parsed command line where the values are equal."""
-    return {
-        name: called[name] if name in called and as_json(called[name]) == value else value
-        for name, value in keywords.items()
-    }
+    """The recorded options, with the types and the secrets of the parsed command line."""
+    options = dict(keywords)
+    for name in keywords.keys() & called.keys():
+        if as_json(called[name]) == keywords[name] or credentials.MARK in str(keywords[name]):
+            options[name] = called[name]
+    return options
 
 
 def read_recorded(
@@ -263,7 +282,7 @@ def read_recorded(
         "versions": package_versions.environment_versions(),
     }
     if lines := provenance.list_changes(record, now):
-        if keywords and made.source != record["source"]:
+        if keywords and credentials.conceal_text(made.source) != record["source"]:
             lines = [
                 *lines,
                 "the options keep their recorded values, whatever their defaults are now",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, folder_lock, signals
 from jaxdist.processes.context import RunContext
+from jaxdist.processes.lifecycle import tracebacks
 from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.run.config.config_file import Config, check_shareable
 from jaxdist.run.identity.messages import suggest_new_run
@@ -25,13 +26,16 @@ from jaxdist.run.privacy.planning import fill_in_clip_norm
 from jaxdist.run.record import compiled_programs, run_folder
 from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.restore.warm_start import NOTHING, InitFrom
-from jaxdist.storage import paths, privacy_status
+from jaxdist.storage import paths, privacy_status, run_files
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import result_warnings
 from jaxdist.utils.terminal import printable
 
 if TYPE_CHECKING:  # These are imported only by the runs that need them, which keeps the start fast.
     from jaxdist.run.privacy.hook import PrivacyHook
+
+# The folder of a new run may have these before it has a record.
+FIRST_FILES = folder_lock.LOCK, run_files.STATUS, run_files.SUPERVISOR_LOCK, tracebacks.ERRORS
 
 
 def train_config(
@@ -72,6 +76,8 @@ def train_config(
         )
         context = RunContext(folder, log, watch, assert_lock_held)
         joint = config.experiment.joint
+        if joint is not None:
+            paths.close_to_others(folder, own_names=FIRST_FILES)
         if joint is not None and resume != "must":
             from jaxdist.run.sites.hook import replace_draft
 

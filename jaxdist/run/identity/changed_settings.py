@@ -21,6 +21,7 @@ from jaxdist.run.record.as_json import add_defaults, as_json
 from jaxdist.storage import privacy_status
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import data_versions
+from jaxdist.utils.credentials import conceal
 
 
 class Settings(NamedTuple):
@@ -129,8 +130,8 @@ def _is_named_after(option: str, field: str) -> bool:
 
 def _compare_options(config: Config, stored: StoredRun) -> list[Difference]:
     """The options that differ. Each counts as a change of the result until its effect is known."""
-    new = get_own_options(config)
-    old = stored.keywords
+    new = conceal(get_own_options(config))
+    old = conceal(stored.keywords)
     if not config.source:
         old = upgrade_signature(old, config)
     old = add_defaults(old, config.experiment, new)

@@ -6,6 +6,7 @@ from typing import Any
 from jaxdist.run.experiment import Experiment, get_best_metric
 from jaxdist.run.identity.difference import Kind
 from jaxdist.run.record.as_json import as_json
+from jaxdist.utils.credentials import conceal
 
 # Records store these names. A test fails for a field that has no row.
 FIELD_CLASSES = {
@@ -67,6 +68,9 @@ FIELD_CLASSES = {
     "joint.members_file": Kind.EXECUTION,
     "joint.continue_from": Kind.EXECUTION,  # The shared folder compares the training in it.
     "joint.continue_at": Kind.AGREEMENT,
+    "joint.unencrypted": Kind.EXECUTION,
+    "joint.mixed_privacy": Kind.EXECUTION,
+    "joint.compare_outputs": Kind.EXECUTION,
     "privacy": Kind.AGREEMENT,
     "privacy.epsilon": Kind.ADJUSTABLE,
     "privacy.delta": Kind.AGREEMENT,
@@ -103,7 +107,7 @@ def describe_fields(experiment: Experiment) -> dict[str, Any]:
         elif name in ("joint.compressor", "joint.topology"):
             fields[name] = repr(value)  # The shared folder compares the same text.
         else:
-            fields[name] = as_json(value)
+            fields[name] = conceal(as_json(value))
     return fields
 
 

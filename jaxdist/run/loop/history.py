@@ -22,6 +22,7 @@ from jaxdist.run.state.best_checkpoint import (
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
+from jaxdist.storage.run_files import INTERRUPTED_HOOK
 from jaxdist.storage.stored_run import StoredRun
 
 # Keys in the `extra` of a checkpoint: `Keep.every`, and the steps that other values of it have kept.
@@ -111,8 +112,10 @@ def is_run_finished(experiment: Experiment, folder: Path) -> bool:
     step = stored.saved_step or 0
     if step >= experiment.steps:  # Only now is it worth reading all files to find a damaged one.
         step = step_folders.latest(folder / CHECKPOINTS) or 0
-    if step == 0 or step >= experiment.steps:
-        return step > 0
+    if step == 0 or stored.read_extra(step).get(INTERRUPTED_HOOK):
+        return False
+    if step >= experiment.steps:
+        return True
     history = read_evaluations(experiment, folder, step)
     return has_stopped_early(experiment, stored.read_extra(step), history)
 

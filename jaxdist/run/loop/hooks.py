@@ -20,7 +20,7 @@ class HookResult(NamedTuple):
       error: the message with which it then ends; empty after a stop request.
       evaluation: results of evaluations at `step`, which the loop records and does not repeat.
       is_best: whether this state is the best so far, and so needs a checkpoint.
-      is_over: whether the run is complete before its last step.
+      is_over: whether the hook has completed the run, perhaps before its last step.
     """
 
     state: State

@@ -67,7 +67,7 @@ from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums, metric_names
-from jaxdist.storage.run_files import EXTENDED, IS_LAST
+from jaxdist.storage.run_files import EXTENDED, INTERRUPTED_HOOK, IS_LAST
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Log, Resume
@@ -387,12 +387,14 @@ def _assemble_run(
     if initial.origin == "checkpoint":
         history = read_evaluations(experiment, context.folder, step)
 
-    is_complete = step >= experiment.steps or has_stopped_early(experiment, extra, history)
+    has_all_steps = step >= experiment.steps
+    is_complete = has_all_steps and not extra.get(INTERRUPTED_HOOK)
+    is_complete = is_complete or has_stopped_early(experiment, extra, history)
     is_complete = coordinator.broadcast_json("complete", is_complete)
     call_cadence = Cadence(steps_per_call=1, report_every=1)
     loss_metrics = []
 
-    if not is_complete:
+    if not (is_complete or has_all_steps):
         context.watch.enter("data", step)  # Some sources are read again from their start.
         stream = experiment.task.stream
         batch = resumed_batch(stream, trainer, step, initial.extra) if step else checked.loaded

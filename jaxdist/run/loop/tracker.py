@@ -18,6 +18,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.batch_loading import stream_extra
 from jaxdist.run.evaluation.evaluate import drop_non_finite
+from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_evaluation
 from jaxdist.run.experiment import get_best_metric
 from jaxdist.run.export import stablehlo_export
 from jaxdist.run.loop.counted_evaluations import EvaluationCounter
@@ -43,8 +44,8 @@ from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE, stream_metrics
-from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION, IS_LAST
-from jaxdist.utils import host_memory
+from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION, INTERRUPTED_HOOK, IS_LAST
+from jaxdist.utils import credentials, host_memory
 from jaxdist.utils.arguments import log_nothing
 
 # A step, its metrics, and the bytes that a worker sent in it.
@@ -78,7 +79,7 @@ def open_tracker(
         folder,
         run.first_step,
         experiment.steps,
-        run.config.keywords,
+        credentials.conceal(run.config.keywords),
         context.assert_lock_held,
         best_metric=get_best_metric(experiment),
         loss_metrics=tuple(run.loss_metrics),
@@ -111,6 +112,8 @@ def open_tracker(
         yield tracker
 
     if tracker.final_step is not None and coordinator.is_first():
+        if tracker.final_step == run.first_step and lacks_evaluation(folder, run.first_step):
+            add_to_last_record(folder, tracker.late_metrics)
         run_folder.renew(folder, run_folder.read_record(folder), {END: [tracker.final_step, True]})
 
 
@@ -131,17 +134,19 @@ class Tracker:
         self.run = run
         self.context = context
         self.final_step: int | None = None  # It is set when the last checkpoint is being written.
+        self.late_metrics: Mapping[str, float] = {}  # What the record of the restored step lacks.
         self._hooks = hooks
         self._recorder = recorder
         self._saver = saver
         self._keep_extra = keep_extra
         self._after_report_or_save = after_report_or_save
 
-        # These four describe the state at the current step.
+        # These five describe the state at the current step.
         self._is_over = run.is_complete
         self._is_best = False
         self._is_saved = False
         self._is_evaluation_interrupted = False
+        self._is_hook_interrupted = False
 
         self._counter = EvaluationCounter(run.experiment, run.extra)
         if run.origin != "checkpoint":
@@ -254,7 +259,10 @@ class Tracker:
 
         # A step that the optimizer skips may have no finite loss. Its record then repeats the previous loss.
         self._last_loss = metrics.get("loss", self._last_loss)
-        if self._last_loss is not None:
+        is_recorded = step == self.run.first_step and self.run.origin == "checkpoint"
+        if is_recorded:
+            self.late_metrics = metrics
+        elif self._last_loss is not None:
             self._recorder.write(step, {**metrics, "loss": self._last_loss}, sent_bytes)
             return
 
@@ -327,6 +335,7 @@ class Tracker:
         if result.evaluation:
             self._record_evaluation(result.step, result.evaluation)
 
+        self._is_hook_interrupted = result.is_stopped
         if result.is_stopped:
             self._is_over = False
         elif result.is_over:
@@ -335,7 +344,7 @@ class Tracker:
             self._is_best = True
 
         is_outdated = (result.is_best or result.is_over) and result.step == self.run.first_step
-        if is_outdated and coordinator.is_first():
+        if is_outdated and not result.is_stopped and coordinator.is_first():
             # This step was saved while the hook was waiting, and is about to be saved again.
             step_folders.discard(self.context.folder / saved_state.CHECKPOINTS / str(result.step))
 
@@ -367,6 +376,8 @@ class Tracker:
         }
         if self._is_evaluation_interrupted:
             extra[INTERRUPTED_EVALUATION] = True
+        if self._is_hook_interrupted:
+            extra[INTERRUPTED_HOOK] = True
         for hook in self._hooks:
             extra |= hook.checkpoint_extra(step)
         extra |= stream_extra(task.stream, step)

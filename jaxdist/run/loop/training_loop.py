@@ -24,6 +24,7 @@ from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker
 from jaxdist.run.metrics.packed_metrics import Metrics
 from jaxdist.run.metrics.profiling import Profiler
+from jaxdist.storage.run_files import INTERRUPTED_HOOK
 from jaxdist.type_aliases import PyTree, StopRequested
 
 
@@ -63,10 +64,7 @@ class TrainingLoop:
         is_report_due = call_sizes.make_report_schedule(self.run.cadence.report_every, self.step)
 
         self.state = tracker.lower_rate(self.state, self.step)  # The start may have evaluated it.
-        for hook in self.hooks:
-            self._call_hook(hook, hook.on_start)
-            if not self._is_stopped and tracker.must_save():
-                self._evaluate_and_save(range(self.step, self.step + 1))
+        self._start_hooks()
         if not (self._is_stopped or tracker.is_over()):
             self._rehearse_evaluations()
 
@@ -75,7 +73,9 @@ class TrainingLoop:
                 Profiler(self.context.folder, self.run.experiment.profile)
             )
             first_step = self.step
-            batches = iter(()) if tracker.is_over() else self.batches_from(first_step)
+            batches = (
+                iter(()) if self._is_stopped or tracker.is_over() else self.batches_from(first_step)
+            )
             previous_metrics = None
             while not (self._is_stopped or tracker.is_over() or self.context.stop_requested()):
                 profiler.before_step(self.step, self.state)
@@ -124,13 +124,22 @@ class TrainingLoop:
             if self._is_stopped or not tracker.is_over():
                 self._save_unfinished()
 
+    def _start_hooks(self) -> None:
+        """The first hook finishes a step in which it was interrupted, and the others then get that step."""
+        interrupted_step = self.step if self.run.extra.get(INTERRUPTED_HOOK) else None
+        for index, hook in enumerate(self.hooks):
+            self._call_hook(hook, hook.on_start)
+            if index and self.step == interrupted_step and hook.is_due(self.step):
+                self._call_hook(hook, hook.after_step)
+        if self.hooks and not self._is_stopped and self.tracker.must_save():
+            self._evaluate_and_save(range(self.step, self.step + 1))
+
     def _will_save_midway(self) -> bool:
         experiment = self.run.experiment
         return self.step + experiment.save_every < experiment.steps
 
     def _save_unfinished(self) -> None:
-        # Without a mark, a checkpoint of the last step would make the run look complete.
-        if self.run.first_step < self.step < self.run.experiment.steps:
+        if self.step > self.run.first_step:
             self._save()
 
     @contextlib.contextmanager
@@ -216,10 +225,7 @@ class TrainingLoop:
             return False
 
         self._barrier(hook.phase)
-        # After the last step a stop request is ignored, or the run could never be completed.
-        is_last = self.step == self.run.experiment.steps
-        stop = (lambda: False) if is_last else self.context.stop_requested
-        result = method(self.state, self.step, stop)
+        result = method(self.state, self.step, self.context.stop_requested)
 
         self.tracker.add_metrics(self.step, result.metrics)
         has_skipped = result.step > self.step
@@ -235,13 +241,7 @@ class TrainingLoop:
         if result.error:
             self._save_unfinished()
             self.tracker.wait_for_saves()
-            message = f"step {self.step}: {result.error}"
-            if self.step == self.run.experiment.steps:
-                message += (
-                    ". A last round is saved only when it is complete, so resume this run before you use "
-                    "its model, which is that of an earlier checkpoint"
-                )
-            raise Refused(message)
+            raise Refused(f"step {self.step}: {result.error}")
         return has_skipped
 
     def _barrier(self, phase: str) -> None:

@@ -22,7 +22,7 @@ class Site:
       jobs: the number of sites
       folder: the folder or bucket through which the sites exchange their updates
       key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
-      min_sites: no outer step has fewer sites (default: 1, or 2 at a private site)
+      min_sites: no outer step has fewer sites (default: all, unless a quorum or the like asks for less)
       quorum: the number of sites that an outer step waits for (default: all)
       deadline_seconds: how long a site waits for another at an outer step
       round_seconds: let a round last this long, instead of a fixed number of steps
@@ -35,6 +35,9 @@ class Site:
       continue_at: the step of that training with which all sites begin, also new ones
       signing_key_file: the key with which this site signs, from `jaxdist key FILE --name NAME`
       members_file: the public keys of all sites, unless --options has them
+      unencrypted: let the sites use a bucket although they have no key
+      mixed_privacy: let sites with and without differential privacy train together
+      compare_outputs: reject this site if its model computes something else than that of the first site
     """
 
     job: int = 0
@@ -53,6 +56,9 @@ class Site:
     continue_at: int | None = None
     signing_key_file: str | None = None
     members_file: str | None = None
+    unencrypted: bool = False
+    mixed_privacy: bool = False
+    compare_outputs: bool = True
 
     @property
     def is_alone(self) -> bool:

@@ -5,16 +5,17 @@ import hashlib
 import itertools
 
 from jaxdist.storage import text_files
+from jaxdist.utils.credentials import conceal_text
 
 
 def is_same_source(then: str, now: str) -> bool:
-    """Whether two texts are equal except for comments, docstrings and formatting.
+    """Whether two texts are equal except for comments, docstrings, formatting and secrets.
 
     >>> is_same_source("x = 1  # one", "# the first\\nx = 1"), is_same_source("x = 1", "x = 2")
     (True, False)
     """
-    then = _remove_byte_order_mark(then)
-    now = _remove_byte_order_mark(now)
+    then = conceal_text(_remove_byte_order_mark(then))
+    now = conceal_text(_remove_byte_order_mark(now))
     if then == now:
         return True
     old_tree = _dump_syntax_tree(then)
@@ -27,6 +28,8 @@ def describe_difference(then: str, now: str) -> str:
     >>> describe_difference("a = 1\\nb = 2\\n", "a = 1\\nb = 3\\n")
     "line 2: 'b = 2' then, 'b = 3' now"
     """
+    then = conceal_text(then)
+    now = conceal_text(now)
     pairs = itertools.zip_longest(then.splitlines(), now.splitlines(), fillvalue="")
     for number, (old, new) in enumerate(pairs, start=1):
         if old != new:

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.run.record import config_diff
+from jaxdist.utils.credentials import conceal_text
 
 
 def list_changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
@@ -21,8 +22,8 @@ def list_changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
       ['the number of processes was 2 and is 4']
     """
     lines = []
-    source = now.get("source", then.get("source"))
-    if source != then.get("source"):
+    source = conceal_text(now.get("source", then.get("source", "")))
+    if source != conceal_text(then.get("source", "")):
         is_same_program = config_diff.is_same_source(then["source"], source)
         extent = "in comments or layout only" if is_same_program else "as a program"
         difference = config_diff.describe_difference(then["source"], source)

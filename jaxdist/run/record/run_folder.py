@@ -42,6 +42,7 @@ from jaxdist.storage.run_files import CHANGES, DIVERGED, FAILED, FINGERPRINT, SI
 from jaxdist.storage.run_files import CHECKPOINTS as CHECKPOINTS
 from jaxdist.storage.run_files import RECORD as RECORD
 from jaxdist.storage.stored_run import StoredRun
+from jaxdist.utils import credentials
 from jaxdist.utils.package_versions import environment_versions
 from jaxdist.utils.package_versions import versions as versions
 
@@ -136,7 +137,10 @@ def _write_signed(record: Record, folder: Path, before: Record) -> None:
 
 
 def _write(record: Record, folder: Path) -> None:
-    paths.replace(folder / RECORD, json.dumps(redact_paths.redact(record), indent=1) + "\n")
+    # The signed fields come without secrets, or are those of an earlier release and must stay as they are.
+    unsigned = {name: record[name] for name in record.keys() - {*signatures.SIGNED, FINGERPRINT}}
+    record = redact_paths.redact({**record, **credentials.conceal(unsigned)})
+    paths.replace(folder / RECORD, json.dumps(record, indent=1) + "\n")
 
 
 @contextlib.contextmanager

@@ -8,6 +8,7 @@ from typing import Any
 
 from jaxdist.run.record.run_folder import DEFAULTS, Record
 from jaxdist.storage.run_files import FIELDS
+from jaxdist.utils.credentials import conceal
 
 SEED = "seed"
 NEXT_OPTION = re.compile(r",(?=[\w.]+=)")
@@ -94,7 +95,7 @@ def find_varying(options: Sequence[Options]) -> list[str]:
 
 
 def _read_options(path: str, record: Record) -> Options:
-    keywords = dict(record["keywords"])
+    keywords = conceal(record["keywords"])  # Earlier releases recorded secrets.
     named = parse_folder_name(path)
     if not record.get("config"):
         for name in {*DIGESTS} - {*named}:

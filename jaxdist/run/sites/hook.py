@@ -55,7 +55,7 @@ def open_site_hook(
     Raises:
       Refused: another run has this number, the store or the key is wrong, or the inputs do not fit.
     """
-    check = partial(site_facts.check_consortium, joint, config.experiment.privacy, context.folder)
+    check = partial(site_facts.check_protection, joint, config.experiment.privacy, context.folder)
     first_process.on_first_process(context.heartbeat, check)
     if check_limits is not None:
         check_limits(config)
@@ -251,6 +251,7 @@ class SiteHook:
         position = outcome.position
         is_new_best = position.best == outcome.step and position.best != self._position.best
         self._position = position
+        is_over = position.is_stopped_early or outcome.step >= self._protocol.steps
         pooled = prefix_pooled(outcome.evaluation.metrics) if outcome.evaluation else {}
         return HookResult(
             state,
@@ -260,5 +261,5 @@ class SiteHook:
             error=outcome.error,
             evaluation=self._evaluation.local.pop(outcome.step, {}) | pooled,
             is_best=is_new_best,
-            is_over=position.is_stopped_early,
+            is_over=is_over and not outcome.is_interrupted,
         )

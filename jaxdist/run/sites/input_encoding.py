@@ -14,7 +14,7 @@ from jaxdist.run import site_experiment
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import run_folder
-from jaxdist.sites import consortium
+from jaxdist.sites import checks, consortium, protection
 from jaxdist.sites.folder import agreement, summaries
 from jaxdist.sites.identity.site_facts import open_shared_folder
 from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
@@ -104,15 +104,21 @@ def _exchange_summaries(
     heartbeat = context.heartbeat
     on_first_process(heartbeat, lambda: _begin_training(joint))
     shared = open_shared_folder(joint)
-    heartbeats = [
-        heartbeat
-    ]  # `on_first_process` puts one here that also reaches the waiting processes.
+    privacy = protection.describe_privacy(joint, is_private=experiment.privacy is not None)
+    # `on_first_process` puts one here that also reaches the waiting processes.
+    heartbeats = [heartbeat]
 
     def pause(seconds: float) -> None:
         heartbeats[0]()
+        # A private site sends no summary, so this one would wait for it in vain.
+        recorded = agreement.read_facts(joint.root, read_keys(joint))
+        protection.compare_privacy(joint.root, recorded, privacy)
         time.sleep(seconds)
 
-    exchange = summaries.Exchange(shared, joint, log=context.log, pause=pause)
+    outer = experiment.algorithm.outer_step
+    assert outer is not None, "the experiment has checked it"
+    min_sites = checks.choose_min_sites(joint, outer, recorded={})
+    exchange = summaries.Exchange(shared, joint, min_sites=min_sites, log=context.log, pause=pause)
 
     def exchange_stage(name: str, value: Any) -> dict[str, Any]:
         def try_stage() -> dict[str, Any] | None:

@@ -44,14 +44,10 @@ def make_protocol_config(experiment: Experiment, joint: Joint, examples: int = 1
     protocol = make_config(
         joint, outer, steps=experiment.steps, save_every=experiment.save_every, weights=weights
     )
-    may_train_alone = joint.min_sites or 1 in (joint.sites, joint.quorum, joint.initial_sites)
-    if experiment.privacy is not None and not may_train_alone:
-        protocol = protocol._replace(min_sites=max(protocol.min_sites, 2))
     return protocol._replace(
         examples=examples,
         evaluate_every=shared_evaluation.list_intervals(experiment, joint),
         has_budget=experiment.privacy is not None,
-        awaits_partner=experiment.privacy is not None and protocol.min_sites > 1,
     )
 
 

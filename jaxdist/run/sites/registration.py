@@ -105,7 +105,7 @@ def write(
             _warn_of_other_schedule(joint, facts, run.config.keywords)
         if is_initial and STOP in recorded:
             _warn_of_other_stop(recorded[STOP], facts[STOP])
-        if PROBE in model_facts:
+        if PROBE in model_facts and joint.compare_outputs:
             _compare_functions(joint.root, recorded.get(PROBE), model_facts[PROBE], context.log)
         skipped = _describe_skipped_comparison(recorded, facts)
         if joint.sites > 1 and skipped:
@@ -189,7 +189,7 @@ def _inherit_probe(joint: Joint) -> dict[str, Any]:
 def _compare_functions(
     root: Path, recorded: dict[str, Any] | None, own: dict[str, Any], log: Log
 ) -> None:
-    """Rejects a model that predicts something else from the same parameters. A loss may differ on purpose."""
+    """Rejects a model that computes something else from the same parameters."""
     recorded = recorded or {"skipped": "an earlier release began the training"}
     reason = own.get("skipped") or recorded.get("skipped")
     if not reason and any(recorded[name] != own[name] for name in ("function", "inputs")):
@@ -204,14 +204,10 @@ def _compare_functions(
     own_tolerance, *own_projections = own["sketch"]
     tolerance = max(recorded_tolerance, own_tolerance)
     if distance([tolerance, *recorded_projections], [tolerance, *own_projections]) > 1:
-        problem = (
+        raise Refused(
             f"the task's {own['function']} computes another function of the same parameters and inputs "
-            f"than at the first site in {root}"
-        )
-        if own["function"] == model_probe.PREDICT:
-            raise Refused(f"{problem}: start all sites with the same model")
-        warn_in_first_process(
-            f"{problem}; unless only the losses differ, on purpose, start all sites with the same model"
+            f"than at the first site in {root}: start all sites with the same model; if they differ on "
+            "purpose, write compare_outputs=False (--no-compare-outputs)"
         )
 
 
@@ -242,7 +238,12 @@ def describe_site(experiment: Experiment, joint: Joint, params: Params) -> dict[
     task = experiment.task
     protocol = protocol_setup.make_protocol_config(experiment, joint)
     facts = collect_common_facts(
-        joint, protocol, experiment.algorithm, params, describe_meaning(task)
+        joint,
+        protocol,
+        experiment.algorithm,
+        params,
+        describe_meaning(task),
+        is_private=experiment.privacy is not None,
     )
     facts[agreement.WORKERS] = (joint.workers or experiment.workers) * _count_merged_workers(
         experiment

@@ -29,7 +29,7 @@ class Run(NamedTuple):
       begin: the step that the run starts or resumes from. The writer gets the metrics records after this
         step; `folder / "metrics.jsonl"` has the earlier ones.
       steps: the total number of steps.
-      keywords: the keywords of the config, as JSON.
+      keywords: the keywords of the config, as JSON, without passwords and tokens.
       check: raises an OSError if this process has lost the lock of the folder; call it before writing there.
       best_metric: the metric that chooses the best model, if there is one.
       loss_metrics: the names of what the loss reports beside its value.

@@ -20,6 +20,7 @@ from jaxdist.utils.policies import (
     FIRST_STEP,
     FIXED,
     MEANING,
+    differences,
     other_sketches,
 )
 
@@ -103,12 +104,11 @@ def find_other_frozen(earlier: Path, state: State) -> list[str]:
 def check_facts(earlier: Path, facts: Mapping[str, Any]) -> None:
     """Rejects a training in which the earlier weights would have another form or meaning."""
     old_facts = agreement.read_own_facts(earlier)
-    for name, value in facts.items():
-        must_match = name in OUTER_STATE or name.startswith(MEANING)
-        if must_match and name in old_facts and old_facts[name] != value:
+    for name in differences("sites", old_facts, facts):
+        if name in OUTER_STATE or name.startswith(MEANING):
             raise Refused(
                 f"the training of {earlier} had {name}={old_facts[name]!r:.200}, and this one has "
-                f"{value!r:.200}: keep that as it was, or begin a new training at step 0"
+                f"{facts[name]!r:.200}: keep that as it was, or begin a new training at step 0"
             )
 
 

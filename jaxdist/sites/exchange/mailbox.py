@@ -3,6 +3,7 @@
 import concurrent.futures
 import contextvars
 import itertools
+import operator
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
@@ -70,6 +71,7 @@ class Mailbox:
       rounds: the mail of each open round. Only one thread at a time works on a round.
       errors: the residual of the second compression, by fragment and slice.
       guarantee: the differential privacy of this site, which it signs with each message.
+      transfer: calls the functions that read from the store.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class Mailbox:
         self.rounds: dict[int, Mail] = defaultdict(Mail)
         self.errors: dict[int, dict[int, HostArrays]] = {}
         self.guarantee: Guarantee | None = None
+        self.transfer: messages.Transfer = operator.call
         self._config = config
         self._shared = shared
         self._context = context
@@ -293,11 +296,20 @@ class Mailbox:
         """See `messages.fetch`."""
         if not sources:
             return [], ""
-        return messages.fetch(self._shared, sources, like, heartbeat=self._context.heartbeat)
+        return self.transfer(
+            partial(messages.fetch, self._shared, sources, like, heartbeat=self._context.heartbeat)
+        )
 
     def read_onto_devices(self, folder: str, number: int, like: PyTree) -> tuple[PyTree, Header]:
         """See `messages.read`."""
-        return messages.read(self._shared, folder, number, like, heartbeat=self._context.heartbeat)
+        return messages.read(
+            self._shared,
+            folder,
+            number,
+            like,
+            heartbeat=self._context.heartbeat,
+            transfer=self.transfer,
+        )
 
     def make_writer(
         self, folder: str, number: int, prepared: messages.PreparedMessage

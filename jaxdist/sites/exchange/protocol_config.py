@@ -32,7 +32,7 @@ def make_config(
     save_every: int,
     weights: np.ndarray | None = None,
 ) -> ProtocolConfig:
-    """The config of a site that evaluates nothing with the others, before `with_route`."""
+    """The config of a site that evaluates nothing with the others, before `complete_config`."""
     fragments = len(outer.fragments) or 1
     # An outer state is stored about as often as a checkpoint.
     snapshots = -(-save_every // outer.period) * fragments
@@ -45,7 +45,6 @@ def make_config(
         quorum=joint.quorum,
         round_seconds=joint.round_seconds,
         topology=joint.topology,
-        min_sites=joint.min_sites or checks.choose_min_sites(joint, outer),
         weight=_choose_weight(joint, outer, weights),
         has_votes=outer.reducer is not None,
         keeps_outer=outer.compressible,
@@ -126,8 +125,17 @@ def _should_split_snapshots(joint: Joint, outer: OuterStep, model_bytes: int) ->
     return model_bytes >= WHOLE_SNAPSHOT_BYTES or not joint.wait_for_restart
 
 
-def with_route(config: ProtocolConfig, recorded: Mapping[str, Any]) -> ProtocolConfig:
-    """Completes the config from the facts of the training."""
+def complete_config(
+    config: ProtocolConfig, joint: Joint, outer: OuterStep, recorded: Mapping[str, Any]
+) -> ProtocolConfig:
+    """Adds to the config what depends on the facts of the training."""
+    min_sites = checks.choose_min_sites(joint, outer, recorded)
+    may_spend_alone = joint.min_sites or 1 in (joint.sites, joint.quorum, joint.initial_sites)
+    if config.has_budget and not may_spend_alone:
+        min_sites = max(min_sites, 2)
     return config._replace(
-        slices=recorded.get(SLICES, 0), snapshot_parts=recorded.get(SNAPSHOT_PARTS, 0)
+        min_sites=min_sites,
+        awaits_partner=config.has_budget and min_sites > 1,
+        slices=recorded.get(SLICES, 0),
+        snapshot_parts=recorded.get(SNAPSHOT_PARTS, 0),
     )

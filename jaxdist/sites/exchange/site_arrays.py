@@ -22,7 +22,7 @@ from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.protocol.config import ProtocolConfig
 from jaxdist.sites.protocol.records import CountedUpdate, Header, MessageId
 from jaxdist.sites.protocol.requests import Summed
-from jaxdist.storage import manifest
+from jaxdist.storage import manifest, transfers
 from jaxdist.storage.run_files import CHECKPOINTS
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import host_memory
@@ -72,7 +72,7 @@ class SiteArrays:
         self.step = 0
         self.on_encode: Callable[[int, PyTree], None] = lambda number, residual: None
         self.residuals: dict[int, PyTree] = {}
-        self.mailbox = Mailbox(config, shared, context, self._message_like, self._describe_slices)
+        self.mailbox = Mailbox(config, shared, context, self.message_like, self._describe_slices)
 
         self._config = config
         self._programs = programs
@@ -185,7 +185,7 @@ class SiteArrays:
             )
             self.step = step
         jax.block_until_ready(self.state)
-        if size_bytes(self._message_like(number)) > RELEASE_BYTES:
+        if size_bytes(self.message_like(number)) > RELEASE_BYTES:
             host_memory.release()
 
     def load(self, number: int, sites: Sequence[int]) -> Summed:
@@ -267,8 +267,8 @@ class SiteArrays:
     def _get_programs(self, number: int) -> OuterPrograms:
         return self._fragments[self._config.fragment_index(number)]
 
-    def _message_like(self, number: int) -> Message:
-        """The shapes and shardings of a message. In the background they are known, because of `encode`."""
+    def message_like(self, number: int) -> Message:
+        """The shapes and shardings of a message. The first call for a fragment uses the devices."""
         fragment = self._config.fragment_index(number)
         if fragment not in self._shapes:
             message, _, _ = self._get_programs(number).encode(self.state, step=0)
@@ -287,7 +287,8 @@ class SiteArrays:
         for site, number in sources:
             files.append((message_folder(site), number, Message((), own_schedules)))
         for folder, number, like in files:
-            with contextlib.suppress(Refused):
+            # An outer step that has begun has to end, also if the site is asked to stop.
+            with contextlib.suppress(Refused, transfers.Abandoned):
                 tree, _ = self.mailbox.read_onto_devices(folder, number, like)
                 return jax.tree.leaves(tree)
 

@@ -16,7 +16,7 @@ from jaxdist.errors import NoRoom, Refused
 from jaxdist.processes import coordinator, folder_lock, keepalive
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process
-from jaxdist.sites import checks
+from jaxdist.sites import protection
 from jaxdist.sites.exchange import (
     earlier_training,
     optimizer_keys,
@@ -38,15 +38,15 @@ from jaxdist.sites.folder import (
     transport,
 )
 from jaxdist.sites.folder.shared_folder import Shared
-from jaxdist.sites.protocol import observers, snapshots
+from jaxdist.sites.protocol import observers, requests, snapshots
 from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.protocol.member import Member, Outcome
 from jaxdist.sites.protocol.records import EvaluationResult
 from jaxdist.sites.protocol.requests import Procedure
-from jaxdist.sites.protocol.round_logger import format_sites
 from jaxdist.sites.settings import Joint, read_keys
+from jaxdist.storage import paths
 from jaxdist.type_aliases import StopRequested
-from jaxdist.utils.result_warnings import WarningMessage, route_warnings
+from jaxdist.utils.result_warnings import route_warnings
 from jaxdist.worker.shapes import size_bytes
 
 
@@ -71,6 +71,8 @@ def lock_site(joint: Joint, config: ProtocolConfig, context: RunContext) -> Iter
                 "every site needs its own number"
             ) from None
 
+        if coordinator.is_first():
+            paths.close_to_others(joint.root, own_names=[requests.LOCKS])
         if not joint.wait_for_restart:
             store = transport.Transport(Shared(joint.root), joint.site)
             on_first_process(context.heartbeat, lambda: store.run(observers.request_join(config)))
@@ -125,7 +127,7 @@ class SiteExchange:
         earlier_residuals: Path | None = None,
     ) -> None:
         facts = agreement.read_facts(shared.root, read_keys(joint))
-        config = protocol_config.with_route(config, facts)
+        config = protocol_config.complete_config(config, joint, workers.outer_step, facts)
         self.traffic: dict[str, int] = {}
         self._config = config
         self._position = position
@@ -134,10 +136,12 @@ class SiteExchange:
         self._shared = shared
         self._earlier_residuals = earlier_residuals
         self._keeps_pending = keeps_pending
+        self._stop: StopRequested = lambda: False
+        self._is_over = False
         self._keeps_records = shared.signer is not None and coordinator.is_first()
         self._log = route_warnings(context.log)
         if coordinator.is_first():
-            checks.report_protection(shared, self._log)
+            protection.report_keys(shared, self._log)
 
         make_programs = partial(
             OuterPrograms, workers, joint.compressor, weights=weights, slices=config.slices
@@ -156,10 +160,6 @@ class SiteExchange:
         if budget is not None:
             epsilon = budget.seen[budget.start].planned_epsilon
             self._arrays.mailbox.guarantee = declarations.Guarantee(epsilon, budget.ledger.delta)
-        self._looks_for_private_sites = (
-            budget is None and joint.sites > 1 and coordinator.is_first()
-        )
-        self._exchanges = 0
         self._driver = Driver(self._store, self._arrays, evaluation, context.heartbeat, budget)
         self._timer = RoundTimer(
             joint.round_seconds or 0.0, partial(on_first_process, context.heartbeat)
@@ -170,12 +170,12 @@ class SiteExchange:
         """When this block ends, the work in the background is done, and a finished training is tidied."""
         if coordinator.is_first():
             declarations.declare(self._shared, self._config.site, self._arrays.mailbox.guarantee)
-        self._warn_of_private_sites()
         with self._driver.running():
             yield
-            if on_first_process(self._context.heartbeat, self._has_folder):
-                self._warn_of_private_sites()
-                self._driver.run(self._member.finish(), lambda: False)
+            if not self._is_over:  # Whatever is under way gets a moment, and is then broken off.
+                self._driver.run(self._member.finish(), lambda: True)
+            elif on_first_process(self._context.heartbeat, self._has_folder):
+                self._driver.run(self._member.finish(), self._stop)
 
         if self._keeps_records and self._has_folder():
             self._copy_records()
@@ -225,11 +225,6 @@ class SiteExchange:
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> tuple[State, Outcome]:
         """Sends and applies what is due; donates the state."""
-        self._exchanges += 1
-        if (
-            self._exchanges.bit_count() == 1
-        ):  # Most sites start early, and each look costs a request.
-            self._warn_of_private_sites()
         return self._run(self._member.exchange(step), state, step, stop)
 
     def store_residual(self, step: int) -> None:
@@ -257,20 +252,6 @@ class SiteExchange:
     def await_outer_state(self) -> None:
         """Returns when the outer state of `store_outer_state` is written, or raises its error."""
         self._driver.wait(outer_state_files.OUTER_STATES)
-
-    def _warn_of_private_sites(self) -> None:
-        if not self._looks_for_private_sites:
-            return
-        private_sites = declarations.read_guarantees(self._shared)
-        if private_sites:
-            self._looks_for_private_sites = False
-            self._log(
-                WarningMessage(
-                    f"this site sends its updates without differential privacy, unlike "
-                    f"{format_sites(private_sites)}; unless that is intended, stop it, and begin a new "
-                    "training with --epsilon or jd.DPSGD"
-                )
-            )
 
     def _restore_residual(self, step: int) -> None:
         config = self._config
@@ -318,9 +299,14 @@ class SiteExchange:
         self._arrays.step = step
         # All processes but the first get lists in place of the named tuples.
         outcome = Outcome(*self._driver.run(procedure, stop))
+        if self._driver.is_stopped:  # The procedure may have been about to end.
+            outcome = outcome._replace(is_interrupted=True)
 
         self._timer.begin(outcome.step, outcome.seconds)
         self._position = Position(*outcome.position)
+        has_ended = self._position.is_stopped_early or outcome.step >= self._config.steps
+        self._is_over = has_ended and not outcome.is_interrupted
+        self._stop = stop
         if self._keeps_records:
             self._driver.start_unless_busy("records", self._copy_records)
         evaluation = EvaluationResult(*outcome.evaluation) if outcome.evaluation else None

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.sites import consortium
+from jaxdist.sites import consortium, protection
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.key_files import NO_KEYS, Keys
 from jaxdist.utils import policies
@@ -40,6 +40,7 @@ def check(
     """
     shared, recorded = agreement.load_training(root, keys)
     consortium.compare_terms(root, recorded, facts, is_member=is_member)
+    protection.compare_privacy(root, recorded, facts)
     if "jobs" in recorded:
         check_first_step(root, recorded, facts.get(FIRST_STEP))
     if recorded.keys() <= BLANK:
@@ -92,15 +93,19 @@ def record(
     fix: str = FIX,
 ) -> Identity:
     """Like `check`, but records the facts of the first site, and those that a member may change."""
-    agreement.create(root, keys, facts)
+    public_facts = {
+        name: policies.digest_if_text(x) if name.startswith(MEANING) else x
+        for name, x in facts.items()
+    }
+    agreement.create(root, keys, public_facts)
     recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
     if agreement.is_from_site_api(recorded) and agreement.WORKERS in facts:
-        agreement.open_folder(root, keys).create_json(agreement.LATE_RECORD, facts)
+        agreement.open_folder(root, keys).create_json(agreement.LATE_RECORD, public_facts)
         recorded = check(root, facts, keys=keys, is_member=is_member, fix=fix)
     if not is_member:
         return recorded
 
-    updated = _update_facts(recorded, facts)
+    updated = _update_facts(recorded, public_facts)
     if json.dumps(updated) != json.dumps(recorded):
         agreement.replace(root, keys, updated)
     return updated
@@ -164,6 +169,8 @@ def _describe_unmatched_arrays(types: dict[str, str], other_types: dict[str, str
 def _describe_difference(name: str, recorded: Identity, facts: Identity) -> str:
     if name.startswith(FORMULA):  # Its digest would tell the user nothing.
         return name.partition(",")[0]
+    if name.startswith(MEANING) and recorded[name].startswith("checksum"):
+        return f"{name}: another value there, and {facts[name]} here"
     label = "sites" if name == "jobs" else name
     return f"{label}={recorded.get(name)!r} there and {facts.get(name)!r} here"
 

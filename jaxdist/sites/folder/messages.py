@@ -6,10 +6,11 @@ Every process writes and reads only what its devices hold, and all files are ver
 
 import contextlib
 import contextvars
+import operator
 import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 
@@ -29,9 +30,13 @@ from jaxdist.type_aliases import PyTree
 ARRAYS = "arrays"
 # The processes of a site agree after each read and write. A thread that does so too needs its own channel.
 CHANNEL = contextvars.ContextVar("channel", default="")
+# By this fault a process tells the others that its transfer was broken off.
+ABANDONED = "abandoned"
 
 # The folder, the round, and the number of a slice; None stands for the arrays that are not in slices.
 Source = tuple[str, int, int | None]
+# It calls a function that moves files, perhaps in another thread, and returns the result.
+Transfer = Callable[[Callable[[], Any]], Any]
 
 
 class PreparedMessage(NamedTuple):
@@ -103,6 +108,7 @@ def write(
 
     Raises:
       NoRoom: a file was not written; in all processes.
+      Abandoned: see `transfers.for_each`; in all processes.
     """
     processes = keepalive.begin_exchange(f"write {folder.split('/')[0]}{CHANNEL.get()}", heartbeat)
     is_remote = paths.is_remote(shared.root)
@@ -113,7 +119,9 @@ def write(
 
     def catch_fault(work: Callable[[], None]) -> str:
         try:
-            work()
+            transfers.call_concurrently(work)
+        except transfers.Abandoned:
+            return ABANDONED
         except OSError as error:
             reason = str(error) if isinstance(error, NoRoom) else manifest.summarize_error(error)
             path = shared.path(folder)
@@ -138,6 +146,8 @@ def write(
     if coordinator.is_first() and not fault:
         fault = catch_fault(commit)
     fault = processes.announce(fault)
+    if fault == ABANDONED:
+        raise transfers.Abandoned
     if fault:
         raise NoRoom(fault)
     return hashes
@@ -165,7 +175,12 @@ def is_confirmed(
     if coordinator.is_first():
         checks.append(partial(message_headers.read_header, shared, folder, number))
     processes = keepalive.begin_exchange(f"confirm message{CHANNEL.get()}", heartbeat)
-    answers = processes.collect(all(transfers.call_concurrently(*checks)))
+    is_intact = False
+    with contextlib.suppress(
+        transfers.Abandoned
+    ):  # The download that follows raises it in all processes.
+        is_intact = all(transfers.call_concurrently(*checks))
+    answers = processes.collect(is_intact)
     return processes.announce(all(answers))
 
 
@@ -176,6 +191,7 @@ def read(
     like: PyTree,
     *,
     heartbeat: Callable[[], None] = lambda: None,
+    transfer: Transfer = operator.call,
 ) -> tuple[PyTree, Header]:
     """Reads a part of what a site has stored for a round; all processes call this function.
 
@@ -185,6 +201,7 @@ def read(
       number: the number of the round.
       like: the wanted part, as arrays or shapes with shardings, at the same paths.
       heartbeat: called whenever any process makes progress.
+      transfer: calls the function that downloads the files.
 
     Raises:
       Refused: it is invalid or gone for any process, or lacks this part.
@@ -194,7 +211,9 @@ def read(
         if old_message:
             return old_message
 
-    results, fault = fetch(shared, [(folder, number, None)], like, heartbeat=heartbeat)
+    results, fault = transfer(
+        partial(fetch, shared, [(folder, number, None)], like, heartbeat=heartbeat)
+    )
     if fault:
         raise Invalid(fault)
     ((arrays, header),) = results
@@ -224,14 +243,22 @@ def fetch(
     Returns:
       The arrays and the header of the sources before the first one that any process cannot read, and what
       is wrong with that one.
+
+    Raises:
+      Abandoned: see `transfers.for_each`; in all processes.
     """
     processes = keepalive.begin_exchange(f"read message{CHANNEL.get()}", heartbeat)
     read_share = partial(
         _read_share, shared, host_arrays.flatten_shapes(like), processes.report_progress
     )
-    results = transfers.call_concurrently(*(partial(read_share, source) for source in sources))
+    try:
+        results = transfers.call_concurrently(*(partial(read_share, source) for source in sources))
+    except transfers.Abandoned:
+        results = [({}, Header(), ABANDONED)] * len(sources)
     reports = processes.collect([(header.token, fault) for _, header, fault in results])
     count, fault = processes.announce(_find_first_fault(reports))
+    if fault == ABANDONED:
+        raise transfers.Abandoned
     return [(arrays, header) for arrays, header, _ in results[:count]], fault
 
 

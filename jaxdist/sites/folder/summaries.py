@@ -1,9 +1,9 @@
 """Lets sites fit one encoding of their inputs to summaries that they exchange through the shared folder.
 
 A site writes its summaries to inputs/J, stage by stage, and waits up to the deadline for the other sites'
-summaries. The first site that gets through all stages writes the summaries that it has used to inputs/agreed.
-From then on every site fits its encoding to that file, including a site that joins later, which then shares
-no summaries of its own.
+summaries, of which it needs as many as a round does. The first site that gets through all stages writes the
+summaries that it has used to inputs/agreed. From then on every site fits its encoding to that file, including
+a site that joins later, which then shares no summaries of its own.
 """
 
 import contextlib
@@ -33,6 +33,10 @@ class Changed(Exception):
     """The set of sites has changed, or they have agreed already, so this site starts the exchange again."""
 
 
+class TooFewSites(Refused):
+    """A site has given up waiting for the summaries of the others."""
+
+
 def read_agreed(shared: Shared) -> Agreed | None:
     """The summaries on which the sites have agreed; None if they have not yet."""
     try:
@@ -55,6 +59,7 @@ class Exchange:
         shared: Shared,
         joint: Joint,
         *,
+        min_sites: int = 1,
         log: Log = lambda line: None,
         pause: Callable[[float], None] = time.sleep,
         clock: Callable[[], float] = time.monotonic,
@@ -62,6 +67,7 @@ class Exchange:
         self.used: Agreed = {}
         self._shared = shared
         self._joint = joint
+        self._min_sites = min_sites
         self._log = log
         self._pause = pause
         self._clock = clock
@@ -80,6 +86,7 @@ class Exchange:
 
         Raises:
           Changed: call `begin`, and repeat all stages.
+          TooFewSites: fewer than `min_sites` sites have come by the deadline.
         """
         # A summary depends on the earlier stages, so it counts only for sites that got the same results from
         # them.
@@ -109,6 +116,13 @@ class Exchange:
         if missing and self.used:  # The earlier stages include a site that has dropped out.
             self._others -= missing
             raise Changed
+        if len(summaries) < self._min_sites:
+            absent = {*range(self._joint.sites)} - set(map(int, summaries))
+            raise TooFewSites(
+                f"the encoding of the inputs needs min_sites={self._min_sites}, and {format_sites(absent)} "
+                f"did not come within {waited:.0f} s: start the missing sites, and this one again; to train "
+                "without them, write a smaller min_sites"
+            )
         self.used[name] = summaries
         return summaries
 
@@ -141,7 +155,7 @@ class Exchange:
         """Returns the error for mismatched summaries, after giving the other sites time to see it too."""
         root = self._shared.root
         senders = {int(site) for stage in self.used.values() for site in stage}
-        if senders <= {self._joint.site}:
+        if senders <= {self._joint.site} or isinstance(error, TooFewSites):
             return error
 
         _, longest_pause = transport.choose_pauses(root)

@@ -76,6 +76,11 @@ class Transport:
                 return end.value
             answer = self.answer(request)
 
+    def may_take_long(self, request: object) -> bool:
+        """Whether a request goes to an object store."""
+        is_local = isinstance(request, requests.Now | requests.NewName)
+        return paths.is_remote(self._shared.root) and not is_local
+
     def answer(self, request: Any) -> Any:
         """Carries out a request, or a list of them."""
         shared = self._shared

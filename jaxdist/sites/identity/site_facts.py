@@ -12,7 +12,7 @@ from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.jaxprs import digests
 from jaxdist.jaxprs.digests import describe_shapes
 from jaxdist.processes import barriers
-from jaxdist.sites import checks, consortium
+from jaxdist.sites import checks, consortium, protection
 from jaxdist.sites.exchange import earlier_training, protocol_config
 from jaxdist.sites.folder import agreement
 from jaxdist.sites.folder.shared_folder import Shared
@@ -23,7 +23,7 @@ from jaxdist.sites.settings import Joint, read_keys
 from jaxdist.storage import home, paths
 from jaxdist.storage.run_files import FACTS
 from jaxdist.type_aliases import Params
-from jaxdist.utils.policies import FORMULA, MEANING
+from jaxdist.utils.policies import ALL_BY_DEFAULT, FORMULA, MEANING
 from jaxdist.utils.result_warnings import warn
 
 
@@ -33,8 +33,16 @@ def open_shared_folder(joint: Joint) -> Shared:
         return agreement.open_folder(joint.root, read_keys(joint))
 
 
+def check_protection(joint: Joint, privacy: DPSGD | None, workdir: Path | None) -> None:
+    """Rejects a site that protects its data less than the others, or than is safe. It writes nothing."""
+    check_consortium(joint, privacy, workdir)
+    protection.check_key(joint)
+    shared, recorded = agreement.load_training(joint.root, read_keys(joint))
+    protection.check_privacy(joint, shared, recorded, is_private=privacy is not None)
+
+
 def check_consortium(joint: Joint, privacy: DPSGD | None, workdir: Path | None) -> None:
-    """Holds a site to its consortium file, and compares that with the training's. It writes nothing."""
+    """Holds a site to its consortium file, and compares that with the training's."""
     keys = read_keys(joint)
     if keys.signer is None:
         return
@@ -55,6 +63,8 @@ def collect_common_facts(
     algorithm: Algorithm,
     params: Params,
     meaning: Mapping[str, str],
+    *,
+    is_private: bool,
 ) -> dict[str, Any]:
     """The facts that must be equal at all sites, whichever loop takes their local steps."""
     outer = algorithm.outer_step
@@ -76,7 +86,9 @@ def collect_common_facts(
         "quorum below jobs or round_seconds": not joint.is_lockstep,
         "round_seconds given": joint.round_seconds is not None,
         # A private site may need more for itself, and still trains with the others.
-        "min_sites": joint.min_sites or checks.choose_min_sites(joint, outer),
+        "min_sites": checks.choose_min_sites(joint, outer, recorded),
+        **({ALL_BY_DEFAULT: True} if checks.needs_all_by_default(recorded) else {}),
+        **protection.describe_privacy(joint, is_private=is_private),
         "weight given": bool(config.weight),
         "client_weights": digests.digest_texts([repr(outer.weights)]) if outer.weights else None,
         **consortium.describe_terms(joint),

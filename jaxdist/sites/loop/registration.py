@@ -77,6 +77,7 @@ class LoopRecord(NamedTuple):
                 log(_describe_uncompared(recorded, facts))
             if self.workdir is not None:
                 paths.make(self.workdir)
+                paths.close_to_others(self.workdir)
                 site_facts.join(joint, self.workdir, Position(), facts=recorded, keys=keys)
 
         on_first_process(lambda: None, record)
@@ -90,7 +91,12 @@ class LoopRecord(NamedTuple):
         """The facts of this site that follow from the shapes of its state."""
         formulas = site_facts.name_formulas(digest_outer_step(self.workers, state))
         facts = site_facts.collect_common_facts(
-            self.joint, self.config, self.workers.algorithm, self.shapes, self.meaning
+            self.joint,
+            self.config,
+            self.workers.algorithm,
+            self.shapes,
+            self.meaning,
+            is_private=False,
         )
         return facts | formulas
 

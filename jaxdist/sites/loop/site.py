@@ -527,7 +527,7 @@ class Site:
                 f'jd.Site(..., workdir="runs/site{joint.site}")'
             )
         on_first_process(
-            lambda: None, partial(site_facts.check_consortium, joint, None, self._workdir)
+            lambda: None, partial(site_facts.check_protection, joint, None, self._workdir)
         )
         if step:
             checkpoint_state.check_training(self._loop_state, shared)

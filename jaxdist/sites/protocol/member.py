@@ -7,6 +7,7 @@ local steps -> open round -> outer step -> evaluation, if one is due -> local st
 With a delay, the round runs during the local steps (`pending_exchanges.py`).
 """
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -111,10 +112,13 @@ class Member:
 
     def finish(self) -> Procedure[None]:
         """Says what has come of a training that is over, and tidies the shared folder."""
-        yield from self._exchanges.cancel()
-        if not self._is_over():
-            return
+        with contextlib.suppress(Interrupted):  # The other sites store the rest of the final model.
+            yield from self._exchanges.cancel()
+            if self._is_over():
+                self._log_result()
+                yield from cleanup.prune_after_training(self._config, self._position, self._record)
 
+    def _log_result(self) -> None:
         if self._position.is_stopped_early:
             self._log_at_step("the sites have decided to stop early")
         if self._position.best:
@@ -122,7 +126,6 @@ class Member:
         if self._evaluation:
             self._logger.log_pooled_metrics(self._evaluation)
         self._logger.log_summary(self._position.taken, self._record)
-        yield from cleanup.prune_after_training(self._config, self._position, self._record)
 
     def _advance(self, step: int, first: Procedure[None] | None) -> Procedure[Outcome]:
         """Runs `first`, and then all that has to happen before the next local steps."""
@@ -460,17 +463,21 @@ class Member:
             summed = open_round.summed
         else:
             summed = yield from recovery.sum_round(config, number, record)
+        if summed.fault and open_round:  # The others keep no messages for an observer.
+            self._log_at_step(f"a message cannot be read: {summed.fault}")
+        is_usable = not (
+            summed.fault or self._has_drifted(number, record, summed.sketch, open_round)
+        )
+        if is_usable:
+            yield from self._logger.log_changes(self._step, record)
+
+        # From here until the position has moved, nothing may be interrupted.
         own_weights = [x.weight for x in record.deliveries if x.message_id == (config.site, number)]
         is_unused = record.is_void or 0 in own_weights
         yield requests.Release(number, counts=open_round is not None and not is_unused)
-
-        if summed.fault and open_round:  # The others keep no messages for an observer.
-            self._log_at_step(f"a message cannot be read: {summed.fault}")
-        if summed.fault or self._has_drifted(number, record, summed.sketch, open_round):
+        if not is_usable:
             yield from self._recover(unusable=number)
             return False
-
-        yield from self._logger.log_changes(self._step, record)
         yield from self._apply_sum(number, record, is_observer=open_round is None)
 
         self._move_to_round(number, record)

@@ -20,6 +20,7 @@ TOLERATED_WAITING = (
 DELAY_MARGIN = 1.1  # The suggested delay is this much longer than the measured one.
 # The restart of another site slows one period, and its compiling the next.
 MEASURED_PERIODS = 3
+AWAIT_SECONDS = 1.0  # A site that waits for an exchange looks for a request to stop this often.
 
 
 @dataclass
@@ -114,7 +115,7 @@ class PendingExchanges:
             return None
 
         began = yield requests.Now()
-        while not (yield requests.Await(number, self._config.pauses[1])):
+        while not (yield requests.Await(number, min(self._config.pauses[1], AWAIT_SECONDS))):
             yield from requests.pause(0.0)
         yield requests.Await(number, None)
         exchange.waited_seconds = (yield requests.Now()) - began

@@ -1,6 +1,7 @@
 """All that the protocol asks of the world. Each docstring says what the answer is.
 
 A procedure yields one request, or a list of requests to the store that may run at the same time.
+When a site is asked to stop, any request that needs the store or waits for it may raise `Interrupted`.
 """
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
@@ -288,6 +289,13 @@ class Evaluate(NamedTuple):
 
 class Interrupted(Exception):
     """The site stops waiting, and can resume later. It has a message unless the site was asked to stop."""
+
+
+def resume(procedure: Procedure[Any], answer: Any) -> Any:
+    """Gives a procedure the answer to its request, which may be `Interrupted`, and returns its next one."""
+    if isinstance(answer, Interrupted):
+        return procedure.throw(answer)
+    return procedure.send(answer)
 
 
 def pause(seconds: float) -> Procedure[None]:

@@ -109,4 +109,4 @@ def complete(config: ProtocolConfig, number: int, record: Round) -> Procedure[No
             own_parts |= missing | old_parts
             yield from _store_parts(config, number, record, own_parts)
         else:
-            yield requests.Pause(next(pauses))
+            yield from requests.pause(next(pauses))

@@ -26,7 +26,7 @@ from jaxdist.run.identity.field_classes import FIELD_CLASSES
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
-JOINT = jd.Joint("shared", site=0, sites=2, initial_sites=1, deadline_seconds=0.1)
+JOINT = jd.Joint("shared", site=0, sites=2, initial_sites=1, min_sites=1, deadline_seconds=0.1)
 PRIVACY = jd.DPSGD(epsilon=8, delta=1e-5, clip_norm=1, ledger="ledger")
 LOCAL_SGD = jd.local_sgd(optax.sgd(0.1), period=2)
 BASES = {
@@ -69,10 +69,13 @@ HARMLESS = {
     "execution.compiler_options": {"xla_embed_ir_in_executable": True},
     "joint.folder": "moved",
     "joint.deadline_seconds": 0.2,
-    "joint.min_sites": 1,
+    "joint.min_sites": None,
     "joint.min_examples": 5,
     "joint.wait_for_restart": False,
     "joint.route": "gather",
+    "joint.unencrypted": True,
+    "joint.mixed_privacy": True,
+    "joint.compare_outputs": False,
     "privacy.ledger": "moved",
     "privacy.total_epsilon": 9,
 }

@@ -348,7 +348,7 @@ def test_a_config_may_have_its_own_flags_for_signing():
 @pytest.mark.slow
 @pytest.mark.essential
 @pytest.mark.usefixtures("_hospitals")
-def test_a_private_site_waits_for_a_partner_which_is_told_that_it_has_no_privacy(capsys):
+def test_a_private_site_waits_for_a_partner_which_needs_privacy_too(capsys):
     private = "--epsilon 1 --ledger a.ledger"
     with pytest.raises(jd.Refused, match="min_sites=2"):
         train_without_file(0, f"{private} --deadline-seconds 0")()
@@ -358,8 +358,14 @@ def test_a_private_site_waits_for_a_partner_which_is_told_that_it_has_no_privacy
     assert main(["status", "shared"]) == 0
     assert capsys.readouterr().out.rstrip().endswith("unknown")
 
-    with pytest.warns(jd.ResultWarning, match="without differential privacy, unlike site 0"):
-        first, second = joint_jobs.together(train_without_file(0, private), train_without_file(1))
+    before = sorted(Path("shared").rglob("*"))
+    with pytest.raises(jd.Refused, match="without differential privacy, .* mixed_privacy=True"):
+        train_without_file(1)()
+    assert sorted(Path("shared").rglob("*")) == before
+
+    first, second = joint_jobs.together(
+        train_without_file(0, private), train_without_file(1, "--mixed-privacy")
+    )
     assert first.finished
     status = json.loads(Path("run0/privacy.json").read_text())
     assert status["mechanisms"][0]["sampling_rate"] == 4 * 5 / 80

@@ -382,14 +382,10 @@ def test_other_frozen_weights_and_a_new_site_with_another_model_are_noticed(tmp_
         )
 
     at_both(train, "old", 4)
-    with pytest.warns(jd.ResultWarning) as warnings:
-        together(
-            partial(train, "new", 0, 8, base=2.0, earlier=tmp_path / "old", continue_at=4),
-            partial(train, "new", 1, 8, sign=-1.0, continue_at=4),
-        )
-    text = " ".join(str(warning.message) for warning in warnings)
-    assert "such as base, differ from those of" in text
-    assert "computes another function" in text
+    with pytest.warns(jd.ResultWarning, match="such as base, differ from those of"):
+        train("new", 0, 8, base=2.0, earlier=tmp_path / "old", continue_at=4, initial_sites=1)
+    with pytest.raises(jd.Refused, match="computes another function"):
+        train("new", 1, 8, sign=-1.0, continue_at=4, initial_sites=1)
 
 
 def test_a_loop_stores_its_newest_round_as_the_error_advises(tmp_path):

@@ -23,7 +23,9 @@ pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 @pytest.fixture
 def joints(tmp_path):
     return [
-        jd.Joint(tmp_path / "shared", site=site, sites=2, deadline_seconds=60, **options)
+        jd.Joint(
+            tmp_path / "shared", site=site, sites=2, deadline_seconds=60, min_sites=1, **options
+        )
         for site, options in enumerate(joint_jobs.make_signing_keys(tmp_path, 2))
     ]
 

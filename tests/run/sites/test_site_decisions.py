@@ -40,7 +40,10 @@ def site(root, number, algorithm=FEDERATED, *, joint=(), task=(), lines=None, st
         evaluations={"valid": jd.tasks.evaluation.mean(errors, HELD_OUT[number], better="lower")},
     )._replace(**dict(task))
     place = jd.Joint(
-        root / "joint", site=number, sites=2, **{"deadline_seconds": 100, **dict(joint)}
+        root / "joint",
+        site=number,
+        sites=2,
+        **{"deadline_seconds": 100, "min_sites": 1, **dict(joint)},
     )
     options |= {"steps": steps, "workers": 4, "writers": (), "evaluate_every": 2, "joint": place}
     experiment = jd.Experiment(algorithm=algorithm, task=made, **options)
@@ -174,24 +177,31 @@ def test_a_site_with_another_outer_step_is_stopped_and_then_takes_over_the_model
 
 
 @pytest.mark.parametrize("has_predict", [True, False])
-@pytest.mark.filterwarnings("ignore:the task's loss_fn computes another function")
-def test_a_model_that_computes_another_function_is_named(tmp_path, has_predict):
-    def train(number, activation):
+def test_a_model_that_computes_another_function_is_rejected_unless_that_is_meant(
+    tmp_path, has_predict
+):
+    def train(number, activation, **joint):
         task = {"loss_fn": lambda w, y, key: (((activation(w * y) - 1) ** 2).mean(), {})}
         task |= (
             {"predict": lambda w, y: activation(w * y), "example": TARGETS} if has_predict else {}
         )
-        site(tmp_path, number, task=task, steps=2, joint={"deadline_seconds": 0}, lines=lines)
+        site(
+            tmp_path,
+            number,
+            task=task,
+            steps=2,
+            joint={"deadline_seconds": 0, **joint},
+            lines=lines,
+        )
 
     lines = []
     train(0, jnp.tanh)
     assert not [line for line in lines if "function" in line or "not compared" in line]
-    if has_predict:
-        with pytest.raises(jd.Refused, match="predict computes another function"):
-            train(1, jnp.exp)
-    else:
+    function = "predict" if has_predict else "loss_fn"
+    with pytest.raises(jd.Refused, match=f"{function} computes another .* compare_outputs=False"):
         train(1, jnp.exp)
-        assert any("warning: the task's loss_fn computes another function" in x for x in lines)
+    assert not joint_jobs.stored(tmp_path / "joint", 1)
+    train(1, jnp.exp, compare_outputs=False)
 
 
 def test_a_model_with_large_outputs_is_compared_at_a_few_positions(tmp_path, monkeypatch):

@@ -147,7 +147,7 @@ def test_experiments_that_sites_cannot_train_together_are_rejected(
 @pytest.mark.medium
 def test_another_experiment_in_the_folder_of_the_sites_is_rejected(tmp_path):
     """By one line, and before the run's folder is written."""
-    first = joint_jobs.experiment(DILOCO, steps=PERIOD, joint=joint(tmp_path, deadline_seconds=0))
+    first = joint_jobs.experiment(DILOCO, steps=PERIOD, joint=joint(tmp_path, initial_sites=1))
     joint_jobs.train(first, tmp_path / "0")
     others = [
         ({"steps": 2 * PERIOD}, "steps=3 there and 6 here"),
@@ -163,7 +163,12 @@ def test_another_experiment_in_the_folder_of_the_sites_is_rejected(tmp_path):
         ),
     ]
     for changed, message in others:
-        given = {"algorithm": DILOCO, "steps": PERIOD, "joint": joint(tmp_path, job=1), **changed}
+        given = {
+            "algorithm": DILOCO,
+            "steps": PERIOD,
+            "joint": joint(tmp_path, job=1, initial_sites=1),
+            **changed,
+        }
         with pytest.raises(Refused, match=message) as refused:
             joint_jobs.train(joint_jobs.experiment(**given), tmp_path / "1")
         assert "\n" not in str(refused.value)

@@ -33,7 +33,9 @@ def job(tmp_path):
 
     def make(number, *, run="", root="joint", deadline=60, jobs=2, lines=None, **more):
         events = {int(name[1:]): more.pop(name) for name in [*more] if name[1:].isdecimal()}
-        joint = jd.Joint(tmp_path / root, site=number, sites=jobs, deadline_seconds=deadline)
+        joint = jd.Joint(
+            tmp_path / root, site=number, sites=jobs, deadline_seconds=deadline, min_sites=1
+        )
         made = joint_jobs.experiment(
             ALGORITHM, events=events, joint=joint, **{"steps": 4 * PERIOD, **more}
         )

@@ -35,7 +35,7 @@ ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=PERIOD)
 
 
 def site(root, number, count, events=(), *, algorithm=ALGORITHM, lines=None, **options):
-    joint = jd.Joint(root / "joint", site=number, sites=2, **options)
+    joint = jd.Joint(root / "joint", site=number, sites=2, min_sites=1, **options)
     made = joint_jobs.experiment(algorithm, steps=count * PERIOD, joint=joint, events=events)
     return lambda: joint_jobs.train(made, root / str(number), lines)
 
@@ -157,7 +157,7 @@ def test_evaluated_parameters_are_the_same_at_all_sites_or_a_warning_says_how(tm
 def test_a_median_needs_three_sites_and_its_quorum_in_every_round():
     algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=1, reducer=jd.robust.median())
     joints = [jd.Joint("shared", site=0, sites=4, quorum=x) for x in (None, 2, 4)]
-    assert [checks.choose_min_sites(x, algorithm.outer_step) for x in joints] == [3, 3, 4]
+    assert [checks.choose_min_sites(x, algorithm.outer_step, {}) for x in joints] == [4, 3, 4]
     with pytest.raises(jd.Refused, match="write min_sites=3"):
         joint_jobs.experiment(algorithm, steps=1, joint=dataclasses.replace(joints[0], min_sites=2))
     (warning,) = checks.list_warnings(jd.Joint("shared", site=0, sites=2), algorithm)

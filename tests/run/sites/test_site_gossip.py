@@ -31,7 +31,12 @@ def trains(root, topology, *, steps, **given):
 
     def job(number, *, deadline=60, **events):
         joint = jd.Joint(
-            root / "joint", job=number, jobs=JOBS, deadline_seconds=deadline, topology=topology
+            root / "joint",
+            job=number,
+            jobs=JOBS,
+            deadline_seconds=deadline,
+            min_sites=1,
+            topology=topology,
         )
         at = {int(step[1:]): event for step, event in events.items()}
         algorithm = jd.local_sgd(optax.sgd(rate, momentum=0.5), period=PERIOD)

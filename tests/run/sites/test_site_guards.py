@@ -1,6 +1,7 @@
 """Sites with a robust aggregator, a bound on their messages, or personal entries."""
 
 import dataclasses
+from functools import partial
 
 import jax.numpy as jnp
 import numpy as np
@@ -47,12 +48,9 @@ def test_sites_of_one_worker_take_the_robust_steps_of_one_run(tmp_path, aggregat
 
 @pytest.mark.slow
 def test_a_site_that_comes_late_follows_the_robust_steps(tmp_path):
-    algorithm = diloco(jd.robust.centered_clipping(0.2))
-    first = job(
-        tmp_path, 0, algorithm, deadline_seconds=0, events={2 * PERIOD + 1: joint_jobs.stops}
-    )
-    assert first() is None
-    left, right = joint_jobs.together(job(tmp_path, 0, algorithm), job(tmp_path, 1, algorithm))
+    site = partial(job, tmp_path, algorithm=diloco(jd.robust.centered_clipping(0.2)), min_sites=1)
+    assert site(0, deadline_seconds=0, events={2 * PERIOD + 1: joint_jobs.stops})() is None
+    left, right = joint_jobs.together(site(0), site(1))
     np.testing.assert_array_equal(left, right)
 
 
@@ -85,11 +83,12 @@ def test_an_outlier_update_moves_the_model_no_further_than_its_bound(tmp_path, n
 
 @pytest.mark.medium
 def test_a_site_with_another_aggregator_is_rejected(tmp_path):
-    job(tmp_path, 0, diloco(jd.robust.centered_clipping(1.0)), steps=PERIOD, deadline_seconds=0)()
+    site = partial(job, tmp_path, steps=PERIOD, initial_sites=1)
+    site(0, diloco(jd.robust.centered_clipping(1.0)))()
     with pytest.raises(
         jd.Refused, match=r"reducer='centered_clipping\(1.0, 1\)' there and 'None' here"
     ):
-        job(tmp_path, 1, diloco(None), steps=PERIOD)()
+        site(1, diloco(None))()
 
 
 def test_too_few_sites_for_an_aggregator_are_rejected_also_in_a_quorum(tmp_path):

@@ -18,7 +18,7 @@ ALGORITHM = jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=PERIOD)
 
 def site(root, number, **fields):
     """Trains a site that waits for nobody, with other fields in its task."""
-    joint = jd.Joint(root / "joint", site=number, sites=2, deadline_seconds=0)
+    joint = jd.Joint(root / "joint", site=number, sites=2, deadline_seconds=0, min_sites=1)
     made = joint_jobs.experiment(ALGORITHM, steps=PERIOD, joint=joint)
     made = dataclasses.replace(made, task=made.task._replace(**fields))
     return jd.train(made, root / str(number), log=lambda line: None)
@@ -27,7 +27,7 @@ def site(root, number, **fields):
 @pytest.mark.medium
 def test_a_site_with_other_task_metadata_is_rejected_with_its_name(tmp_path):
     site(tmp_path, 0, meaning={"classes": ["cat", "dog"], "mean": np.arange(99.0)})
-    with pytest.raises(jd.Refused, match='classes.*"cat", "dog".* there and .*"dog", "cat".* here'):
+    with pytest.raises(jd.Refused, match='classes: another value there, and .*"dog", "cat".* here'):
         site(tmp_path, 1, metadata={"classes": ["dog", "cat"], "mean": [*range(99)]})
     with pytest.raises(jd.Refused, match="task's mean.*99 entries"):
         site(tmp_path, 1, meaning={"classes": ("cat", "dog"), "mean": [*range(98), 0]})

@@ -46,7 +46,7 @@ def test_snapshots_cost_no_more_than_the_messages_and_all_bytes_are_counted(tmp_
 
 def test_a_loop_resumes_from_the_initial_model_that_another_one_has_stored(tmp_path):
     def make_site(number, **options):
-        joint = jd.Joint(tmp_path, site=number, sites=2, deadline_seconds=0)
+        joint = jd.Joint(tmp_path, site=number, sites=2, deadline_seconds=0, min_sites=1)
         diloco = jd.diloco(optax.identity(), optax.sgd(0.5), period=2)
         return jd.Site(joint, diloco, steps=2, verbose=False, **options)
 

@@ -54,6 +54,7 @@ def job(tmp_path, x64, standard_promotion):
             job=number,
             jobs=2,
             deadline_seconds=deadline,
+            min_sites=1,
             compressor=options.pop("compressor", None),
         )
         at = {int(step[1:]): event for step, event in events.items()}

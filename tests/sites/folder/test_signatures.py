@@ -8,18 +8,15 @@ import jax.numpy as jnp
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from support import joint_jobs
-from upath import UPath
 
 import jaxdist as jd
 from jaxdist.cli.main import main
-from jaxdist.sites import checks, key_files
+from jaxdist.sites import key_files
 from jaxdist.sites.folder import agreement, message_headers, messages, round_history, rounds
-from jaxdist.sites.folder.shared_folder import Shared
 from jaxdist.sites.key_files import Keys
 from jaxdist.sites.protocol.records import CountedUpdate, Header, Round
 from jaxdist.sites.settings import read_keys
 from jaxdist.storage import run_files
-from jaxdist.utils.result_warnings import WarningMessage
 
 
 @pytest.fixture(scope="module")
@@ -162,13 +159,3 @@ def test_keys_that_do_not_fit_are_named(tmp_path, key_options):
         options = {"folder": "shared", "site": 0, "sites": 2, **key_options[0], **change}
         with pytest.raises(jd.Refused, match=message):
             read_keys(jd.Joint(**options))
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize("folder", ["s3://bucket/model", "shared"])
-@pytest.mark.parametrize("key", [None, bytes(32)], ids=["open", "sealed"])
-def test_a_bucket_without_a_key_gets_a_warning(folder, key):
-    lines = []
-    checks.report_protection(Shared(UPath(folder), key), lines.append)
-    has_warned = any(isinstance(line, WarningMessage) for line in lines)
-    assert has_warned == (key is None and folder != "shared")

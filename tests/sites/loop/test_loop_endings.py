@@ -23,7 +23,9 @@ START = {"a": np.zeros(2, np.float32), "b": np.zeros(2, np.float32)}
 
 
 def make_site(folder, number=0, *, sites=1, compressor=None, **options):
-    joint = jd.Joint(folder, site=number, sites=sites, deadline_seconds=100, compressor=compressor)
+    joint = jd.Joint(
+        folder, site=number, sites=sites, deadline_seconds=100, min_sites=1, compressor=compressor
+    )
     return jd.Site(joint, DILOCO, steps=8, **{"log": lambda line: None, **options})
 
 

@@ -28,6 +28,7 @@ TARGETS = np.float32([[1, 2, 3], [-3, 0, 5], [0, 0, 0]])
 START = {"a": np.float32([0.5, 1, 2]), "b": np.float32([1, -1, 0])}
 INNER = optax.sgd(lambda count: 0.5 / (count + 2.0))
 IDENTITY = optax.identity()
+MAY_LEAVE = {"deadline_seconds": 60, "min_sites": 1}
 
 
 def diloco(inner=IDENTITY, *, momentum=0.5, period=2):
@@ -64,7 +65,7 @@ def reference(steps, weights=(1,)):
 
 
 def site_in(root, number=0, algorithm=None, *, sites=1, steps=6, joint=(), **more):
-    place = jd.Joint(root, site=number, sites=sites, **{"deadline_seconds": 60, **dict(joint)})
+    place = jd.Joint(root, site=number, sites=sites, **{**MAY_LEAVE, **dict(joint)})
     return jd.Site(place, algorithm or diloco(), steps=steps, **{"log": lambda line: None, **more})
 
 
@@ -93,7 +94,7 @@ def run(root, number, algorithm=None, *, sites=2, steps=6, joint=(), task=(), **
         steps=steps,
         steps_per_call=1,
         writers=(),
-        joint=jd.Joint(root, site=number, sites=sites, **{"deadline_seconds": 60, **dict(joint)}),
+        joint=jd.Joint(root, site=number, sites=sites, **{**MAY_LEAVE, **dict(joint)}),
         **more,
     )
     return jd.train(experiment, root.parent / f"run{number}", log=lambda line: None).params
@@ -282,7 +283,7 @@ def test_a_site_that_differs_is_rejected_in_one_line(tmp_path):
         (site, {**START, "b": -START["b"]}, 0, r"other parameters .*\(b\).* step="),
         (partial(site, 0, diloco(period=3)), START, 0, "period=2 there and 3 here"),
         (partial(site, 0, diloco(momentum=0.9)), START, 2, "in the outer optimizer"),
-        (partial(site, meaning={"classes": "ba"}), START, 0, "the task's classes="),
+        (partial(site, meaning={"classes": "ba"}), START, 0, "the task's classes: another value"),
         (partial(site, joint=key_file(tmp_path, "other")), START, 0, "this key is not that"),
         (partial(site, workdir=tmp_path / "new"), START, 0, "was another run"),
         (partial(site_in, tmp_path / "disk" / "shared"), START, 0, "disk is not a folder"),

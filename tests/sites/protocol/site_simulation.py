@@ -31,6 +31,11 @@ PERIOD = 4
 TOLERANCE = 1e-6
 LIMIT_SECONDS = 20_000.0
 ON_DEVICES = requests.Encode, requests.Sum, requests.Apply, requests.Load, requests.StoreSnapshot
+UNINTERRUPTED = (
+    *(requests.Now, requests.NewName, requests.Judge, requests.StepsLeft, requests.Spend),
+    *(requests.InBackground, requests.Encode, requests.Sketch, requests.Launch, requests.Await),
+    *(requests.Release, requests.Apply, requests.Adopt, requests.Evaluate),
+)
 
 
 def change(site, step):
@@ -130,6 +135,7 @@ class Site:
         self.zeros = (0.0,) * config.fragments
         self.saved = Saved(Position(), 0, *[self.zeros] * 4)
         self.has_started = False
+        self.breaks_off_transfers = False
         self.stepped_at = []
         self.start_seconds = 0.0
         self.save_every = 6
@@ -158,6 +164,7 @@ class Site:
         """Ends the process with all its threads."""
         self.life = self.life + 1
         self.is_up = False
+        self.breaks_off_transfers = False
 
     def boot(self):
         """Gives a new process its empty memory, its clock and its checkpoint."""
@@ -203,7 +210,7 @@ class Site:
                 self._take_step()
                 yield self.step_seconds
             outcome = yield from self._exchange(member, outcome)
-        if self.step < config.steps and config.saves_outer:
+        if config.saves_outer:
             self._save(outcome)
         if outcome.error:
             self.errors.append(outcome.error)
@@ -219,6 +226,7 @@ class Site:
 
     def _join_run(self):
         self._restore(self.saved)
+        self.breaks_off_transfers = True
         member = Member(self.config, self.saved.position, self._log)
         return member, (yield from self._carry_out(member.join(self.step)))
 
@@ -237,6 +245,7 @@ class Site:
 
         is_lost = checkpoint.step > 0 and min(self.Numbers(ROUNDS, None), default=0) > 1
         self._restore(Saved(Position(), 0, *[self.zeros] * 4))
+        self.breaks_off_transfers = True
         member = Member(config, Position(is_lost=is_lost), self._log)
         outcome = yield from self._carry_out(member.join(0))
         action = restart.choose_action(config, checkpoint, outcome.position, may_be_global=False)
@@ -264,6 +273,7 @@ class Site:
         return outcome
 
     def _leave(self):
+        self.breaks_off_transfers = False
         yield from self._carry_out(observers.leave(self.config))
         yield from self.Cancel()
         yield from self.Flush()
@@ -303,7 +313,7 @@ class Site:
         answer = None
         while True:
             try:
-                request = procedure.send(answer)
+                request = requests.resume(procedure, answer)
             except StopIteration as end:
                 return end.value
             kind = type(request)
@@ -316,12 +326,29 @@ class Site:
                 continue
             if kind is not requests.Now:
                 yield self.duration(request)
+            is_broken_off = not in_background and self._breaks_off(request)
+            # The store may still carry out a request that was broken off.
+            if is_broken_off and (kind in ON_DEVICES or self.world.draw.random() < 0.5):
+                answer = requests.Interrupted()
+                continue
             if kind is list:
                 answer = [getattr(self, type(x).__name__)(*x) for x in request]
             else:
                 answer = getattr(self, kind.__name__)(*request)
             if kind in (requests.Flush, requests.Await, requests.Cancel):
                 answer = yield from answer
+            if is_broken_off:
+                answer = requests.Interrupted()
+
+    def _breaks_off(self, request):
+        """Whether a request to stop ends the wait for this answer."""
+        kind = type(request)
+        if kind in UNINTERRUPTED or (kind is requests.Load and not request.sites):
+            return False
+        is_stopping = self.breaks_off_transfers and self.is_asked_to_stop
+        is_broken_off = is_stopping and self.world.draw.random() < 0.2
+        self.world.seen["broken off"] += is_broken_off
+        return is_broken_off
 
     def _in_background(self, task):
         def run_and_count():
@@ -381,7 +408,7 @@ class Site:
         return {site: n for site, n in self.world.announced.items() if n is not None}
 
     def InBackground(self, procedure):
-        self._in_background(self._carry_out(procedure))
+        self._in_background(self._carry_out(procedure, in_background=True))
 
     def Evaluate(self, earlier, best):
         # The sites disagree about when to stop.

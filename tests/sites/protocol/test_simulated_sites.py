@@ -144,6 +144,7 @@ def test_all_sites_end_with_the_model_that_the_records_describe():
             error.add_note(f"to replay it: python tests/sites/protocol/site_schedules.py {seed}")
             raise
     assert all(seen[kind] > SCHEDULES / 20 for kind in (*FAULTS, "early", "too_few", "late")), seen
+    assert seen["broken off"] > SCHEDULES / 20
     assert seen["KEEP"] > 0
     assert seen["EXCHANGE"] > 0
 

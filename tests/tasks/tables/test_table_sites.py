@@ -41,7 +41,7 @@ def agreed(root, job, table=None, *, jobs=2, deadline=60.0, change=lambda task: 
     table = table or table_of(job)
     defaults = {"label": "ill", "test": table, "sites": jobs, "categories": ["ward"]}
     task = jd.tasks.table(table, **(defaults | options))
-    joint = jd.Joint(root / "joint", site=job, sites=jobs, deadline_seconds=deadline)
+    joint = jd.Joint(root / "joint", site=job, sites=jobs, deadline_seconds=deadline, min_sites=1)
     algorithm = jd.federated(optax.sgd(0.1), local_steps=1)
     given = {"steps": 1, "workers": task.stream.workers, "joint": joint}
     made = share_of_site(jd.Experiment(algorithm=algorithm, task=change(task), **given))
