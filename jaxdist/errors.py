@@ -21,6 +21,8 @@ class NothingIntact(Refused):
 class NotFinite(FloatingPointError):
     """A value of a run is NaN or infinite; the message names the step, the worker and the leaf.
 
+    It is also raised if the loss of a run ends far above its start.
+
     Attributes:
       step: the number of the step, from 1, if one worker is to blame; else None.
       worker: the index of that worker.

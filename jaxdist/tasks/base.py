@@ -213,6 +213,8 @@ class Task(NamedTuple, Generic[ModelT]):
         classes. A private run neither prints nor stores them.
       not_shareable: why `for_site` must not send its summaries, for example because they have texts that the
         user has not declared. If it is not empty, a new site is rejected with this text.
+      max_loss_growth: a run has diverged if its loss ends above this many times the size of its first losses,
+        which counts as at least 1. Write `math.inf` for a loss that is meant to grow.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -261,6 +263,7 @@ class Task(NamedTuple, Generic[ModelT]):
     intercept: str = ""
     private_lines: Sequence[str] = ()
     not_shareable: str = ""
+    max_loss_growth: float = 1000.0
 
     @property
     def untrained(self) -> Untrained:

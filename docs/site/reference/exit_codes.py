@@ -8,8 +8,8 @@ from jaxdist.processes.lifecycle import protocol
 CODES: dict[int, tuple[str, str]] = {
     0: ("The command finished, or the run was stopped and saved.", "No."),
     protocol.NOT_FINITE: (
-        "A loss, gradient or parameter is NaN or infinite. Python itself also exits with 1 after an error "
-        "that jaxdist could not handle.",
+        "A loss, gradient or parameter is NaN or infinite, or the loss has ended far above its start. "
+        "Python itself also exits with 1 after an error that jaxdist could not handle.",
         "`jaxdist launch` restarts only if the code came from Python. The job scripts of `--on` cannot "
         "always tell the two cases apart.",
     ),

@@ -35,6 +35,7 @@ from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.watched_metric import WatchedMetric
 from jaxdist.run.memory import is_large
 from jaxdist.run.metrics import packed_metrics, worker_metrics
+from jaxdist.run.metrics.loss_growth import LossGrowth
 from jaxdist.run.metrics.lost_steps import LostSteps
 from jaxdist.run.metrics.packed_metrics import Metrics, PackedMetrics, count_steps
 from jaxdist.run.metrics.recorder import Recorder, recording
@@ -164,6 +165,9 @@ class Tracker:
         self._lost_steps = LostSteps(
             run.trainer.algorithm, run.state, run.params, steps=run.experiment.steps
         )
+        self._loss_growth = LossGrowth(
+            run.experiment.task.max_loss_growth, run.extra if run.origin == "checkpoint" else {}
+        )
         self._bytes_metric = next((x.bytes_metric for x in hooks if x.bytes_metric), None)
 
         # The training metrics that are on their way to the host.
@@ -256,6 +260,9 @@ class Tracker:
             sent_bytes = int(metrics.get(self._bytes_metric, 0))
         self._lost_steps.check_record(step, metrics)
         metrics = self._drop_non_finite(step, metrics)
+        # No budget covers the loss of a private run, so it must not decide whether there is a model.
+        if "loss" in metrics and self.run.experiment.privacy is None:
+            self._loss_growth.add(metrics["loss"])
 
         # A step that the optimizer skips may have no finite loss. Its record then repeats the previous loss.
         self._last_loss = metrics.get("loss", self._last_loss)
@@ -367,6 +374,8 @@ class Tracker:
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
         with self._suggest_replay():
             worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
+        if step == self.run.experiment.steps:
+            self._loss_growth.check_end(step)
 
         self._recorder.sync()
         extra = {
@@ -383,6 +392,7 @@ class Tracker:
         extra |= stream_extra(task.stream, step)
         extra |= self._counter.as_extra()
         extra |= self._watched.as_extra()
+        extra |= self._loss_growth.as_extra()
         extra |= self._keep_extra
         extra |= self.run.batch_digests.as_extra(step)
 

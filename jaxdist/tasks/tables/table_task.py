@@ -382,6 +382,7 @@ def _task(
             has_all_rows=exchange is dataset.alone,
         ),
         meaning=_meaning(loaded),
+        max_loss_growth=10.0,  # A model that knows nothing has a loss near 1.
         not_private='its categories and scales come from its rows; declare them, and write schema="FILE"',
     )
 

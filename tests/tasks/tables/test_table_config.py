@@ -32,3 +32,9 @@ def train(folder, *words):
 
 def test_the_defaults_fit_correlated_columns(tmp_path):
     assert train(tmp_path).last["test/r2"] > 0.85
+
+
+def test_a_finite_loss_that_ends_far_above_its_start_is_a_divergence(tmp_path):
+    with pytest.raises(FloatingPointError, match="step 100: the run has diverged"):
+        train(tmp_path, "--learning-rate", "0.11", "--max-gradient-norm", "0")
+    assert jd.load_results(tmp_path / "run")["diverged"].all()
