@@ -3,7 +3,7 @@
     jaxdist train configs/gpt_muloco.py
     jaxdist train configs/gpt_muloco.py --inner adamw --learning-rate 0.001
 
-The model and the text are those of gpt_diloco. Muon trains the matrices of the blocks, Adam all else
+The model and the text are those of configs/gpt.py. Muon trains the matrices of the blocks, Adam all else
 (arXiv:2505.23725). docs/evidence/benchmarks.md compares it with AdamW.
 """
 

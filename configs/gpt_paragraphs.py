@@ -2,10 +2,10 @@
 
     jaxdist train configs/gpt_paragraphs.py
 
-As gpt_all_reduce, but a window holds one paragraph of Python's reference and is filled up with zeros. Workers
+As configs/gpt.py, but a window holds one paragraph of Python's reference and is filled up with zeros. Workers
 draw paragraphs of different lengths; weights (`jd.data.mask_weights`) make the loss the mean over all bytes
 nevertheless, for any number of workers. Paragraphs begin without what came before, so bits per byte do not
-compare with those of gpt_all_reduce.
+compare with those of configs/gpt.py.
 """
 
 import optax

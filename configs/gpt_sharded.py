@@ -38,7 +38,7 @@ SIZES = {
 
 def experiment(
     *,
-    method: Literal["diloco", "gossip", "all_reduce"] = "diloco",
+    algorithm: Literal["diloco", "gossip", "all_reduce"] = "diloco",
     size: Literal["small", "124M", "1B", "7B"] = "small",
     workers: int = 2,
     fsdp: int = 1,
@@ -62,7 +62,7 @@ def experiment(
       seed: the seed of the initial model and of the batches
 
     Algorithm options:
-      method: the distributed algorithm
+      algorithm: the distributed algorithm
       workers: the number of workers, each with its own part of the data
       period: the local steps between two exchanges
 
@@ -72,20 +72,20 @@ def experiment(
       bfloat16: compute in bfloat16; the weights stay float32
     """
     rule = optax.chain(optax.clip_by_global_norm(1.0), optax.adamw(learning_rate))
-    algorithm = {
+    algorithms = {
         "diloco": lambda: jd.diloco(
             rule, optax.sgd(0.7, momentum=0.9, nesterov=True), period=period
         ),
         "gossip": lambda: jd.gossip(rule, jd.topology.ring(workers)),
         "all_reduce": lambda: jd.all_reduce(rule),
-    }[method]()
+    }
     gpt = jd.models.GPT(
         **SIZES[size]._asdict(),
         dtype=jnp.bfloat16 if bfloat16 else None,
         remat=size != "small",
     )
     return jd.Experiment(
-        algorithm=algorithm,
+        algorithm=algorithms[algorithm](),
         task=jd.tasks.text(workers, model=gpt, batch_size=batch_size, seed=seed),
         steps=steps,
         workers=workers,

@@ -2,7 +2,7 @@
 
     jaxdist train configs/gpt_sparseloco.py
 
-The model and the text are those of gpt_diloco. Of every 4,096 numbers of a pseudo-gradient the 64 largest
+The model and the text are those of configs/gpt.py. Of every 4,096 numbers of a pseudo-gradient the 64 largest
 travel, in 2 bits each. What is left out fades by 0.95 in each outer step, and takes the place of the outer
 momentum (arXiv:2508.15706).
 

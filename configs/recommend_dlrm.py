@@ -40,7 +40,7 @@ SIZES = {
 
 def experiment(
     *,
-    method: Literal["all_reduce", "compressed", "diloco", "gossip"] = "all_reduce",
+    algorithm: Literal["all_reduce", "compressed", "diloco", "gossip"] = "all_reduce",
     size: Literal["small", "105GB"] = "small",
     workers: int = 4,
     fsdp: int = 1,
@@ -65,7 +65,7 @@ def experiment(
       seed: the seed of the initial model and of the batches
 
     Algorithm options:
-      method: the distributed algorithm
+      algorithm: the distributed algorithm
       workers: the number of workers, each with its own part of the data
       period: the local steps between two exchanges
       ratio: the share of a gradient's entries that is sent
@@ -76,7 +76,7 @@ def experiment(
       bfloat16: compute in bfloat16; the weights stay float32
     """
     rule = optax.adagrad(learning_rate, initial_accumulator_value=0.0)
-    algorithm = {
+    algorithms = {
         "all_reduce": lambda: jd.all_reduce(rule),
         "compressed": lambda: jd.all_reduce(
             rule, compressor=jd.compress.error_feedback(jd.compress.top_k(ratio))
@@ -85,10 +85,10 @@ def experiment(
             rule, optax.sgd(0.7, momentum=0.9, nesterov=True), period=period
         ),
         "gossip": lambda: jd.gossip(rule, jd.topology.ring(workers)),
-    }[method]()
+    }
     dlrm = jd.models.DLRM(**SIZES[size]._asdict(), dtype=jnp.bfloat16 if bfloat16 else None)
     return jd.Experiment(
-        algorithm=algorithm,
+        algorithm=algorithms[algorithm](),
         task=jd.tasks.clicks(workers, model=dlrm, batch_size=batch_size, seed=seed),
         steps=steps,
         workers=workers,

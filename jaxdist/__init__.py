@@ -4,7 +4,7 @@ import re
 import sys
 from importlib import metadata
 
-from jaxdist import deprecated
+from jaxdist import other_names
 from jaxdist.utils import lazy_names
 
 __version__ = "0.8.0"
@@ -47,5 +47,4 @@ _check(sys.version_info[:2], _installed("jax"))
 # Public names are listed in `__init__.pyi` and imported when first used: JAX takes seconds to import, and
 # `jaxdist --help` or a mistyped command need none of it.
 __getattr__, __dir__, __all__ = lazy_names.attach(__name__, __file__.removesuffix(".py") + ".pyi")
-deprecated.keep_names(__name__)
-deprecated.keep_modules()
+__getattr__ = other_names.with_hints(__getattr__)

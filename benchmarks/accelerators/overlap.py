@@ -137,7 +137,7 @@ def _make_trainer(case: Case, loss_fn: Any, devices: Sequence[Any], *, overlap: 
 
 
 def _make_delayed_exchange() -> jd.Algorithm:
-    """The exchange of `--recipe pre_training` in configs/language_model.py."""
+    """The exchange of streaming DiLoCo in configs/language_model.py, with four bits every 30 steps."""
     return jd.streaming_diloco(
         OPTIMIZER,
         optax.sgd(0.9, momentum=0.6, nesterov=True),

@@ -160,7 +160,7 @@ def curve(options: Options, seed: int, folder: Path) -> Curve:
 def tuned(inner: str, method: str, folder: Path) -> Options:
     """The setting with the lowest validation loss."""
     trials = [
-        {"inner": inner, "method": method, **dict(zip(COLUMNS, row, strict=False))}
+        {"inner": inner, "algorithm": method, **dict(zip(COLUMNS, row, strict=False))}
         for row in TRIALS[inner, method]
     ]
     losses = [curve(options, 0, folder).losses[-1] for options in trials]
@@ -171,7 +171,7 @@ def tuned(inner: str, method: str, folder: Path) -> Options:
 
 def table(results: Sequence[tuple[Options, Sequence[Curve]]]) -> str:
     """The last test loss and the bytes of each setting, next to data parallelism with the same optimizer."""
-    baselines = {x["inner"]: runs for x, runs in results if x["method"] == "all_reduce"}
+    baselines = {x["inner"]: runs for x, runs in results if x["algorithm"] == "all_reduce"}
     rows = [
         "| | test loss | above data parallelism | MB sent by a worker | tuned options |",
         "|---|---|---|--:|---|",
@@ -180,7 +180,7 @@ def table(results: Sequence[tuple[Options, Sequence[Curve]]]) -> str:
         baseline = baselines[options["inner"]]
         losses, lowest = (np.array([run.losses[-1] for run in x]) for x in (runs, baseline))
         gap = "" if runs is baseline else f"{spread([*100 * (losses / lowest - 1)])} %"
-        rest = {name: x for name, x in options.items() if name not in ("inner", "method")}
+        rest = {name: x for name, x in options.items() if name not in ("inner", "algorithm")}
         sent = f"{runs[0].sent[-1] / 1e6:.3g}"
         rows.append(
             f"| {label(options)} | {spread([*losses])} | {gap} | {sent} | `{format_flags(rest)}` |"
@@ -190,7 +190,7 @@ def table(results: Sequence[tuple[Options, Sequence[Curve]]]) -> str:
 
 def label(options: Options) -> str:
     """The name of a row or a curve."""
-    return f"{NAMES[options['method']]}, {NAMES[options['inner']]}"
+    return f"{NAMES[options['algorithm']]}, {NAMES[options['inner']]}"
 
 
 def draw(results: Sequence[tuple[Options, Sequence[Curve]]], file: Path) -> None:
@@ -203,7 +203,7 @@ def draw(results: Sequence[tuple[Options, Sequence[Curve]]], file: Path) -> None
         axes = figure.subplots()
         for options, runs in results:
             sent, losses = np.array(runs[0].sent) / 1e6, np.mean([run.losses for run in runs], 0)
-            color = curves.COLORS[options["method"] == "all_reduce"]
+            color = curves.COLORS[options["algorithm"] == "all_reduce"]
             line = "-" if options["inner"] == "muon" else ":"
             axes.plot(sent, losses, line, color=color, marker="o", markersize=3)
             text = f"{label(options)}: {losses[-1]:.2f}"

@@ -35,8 +35,8 @@ from jaxdist.storage.metric_records import get_direction, metric_names, read_met
 CONFIGS = Path(__file__).resolve().parents[2] / "configs"
 PAGE = CONFIGS / "README.md"
 PICTURES = CONFIGS.parent / "docs" / "results"
-# How the names of a field's configs begin, and its heading. A field has a config for each method, or one
-# with the keyword `method`.
+# How the names of a field's configs begin, and its heading. A field has a config for each algorithm, or one
+# with the keyword `algorithm`.
 FIELDS = {
     "digits": "Handwritten digits",
     "vision": "Image classification",
@@ -54,7 +54,7 @@ FIELDS = {
 }
 # The data of the first three must be downloaded. The next two predict other things than their fields: clicks
 # instead of ratings, and single paragraphs. The next three train longer than the other gpt configs, or begin
-# with a pretrained model. The last are gpt_diloco with fewer workers, for larger models, and digits_diloco on
+# with a pretrained model. The last are gpt with fewer workers, for larger models, and digits_diloco on
 # two sites, each of which would wait for the other.
 LEFT_OUT = {
     *("vision_cifar10", "vision_imagenet", "vision_resnet_gossip"),
@@ -112,7 +112,7 @@ class Result(NamedTuple):
 
 
 def methods_of(file: Path) -> tuple[str, ...]:
-    """The values of a config's keyword `method`; `("",)` if it has none.
+    """The values of a config's keyword `algorithm`; `("",)` if it has none.
 
     >>> methods_of(CONFIGS / "image_folder.py"), methods_of(CONFIGS / "digits_ring.py")
     (('all_reduce', 'gossip', 'diloco', 'federated'), ('',))
@@ -120,7 +120,7 @@ def methods_of(file: Path) -> tuple[str, ...]:
     ('all_reduce', 'zero')
     """
     hints = typing.get_type_hints(config_module.load(file).experiment)
-    values = typing.get_args(hints.get("method"))
+    values = typing.get_args(hints.get("algorithm"))
     if type(None) in values:  # Literal[...] | None
         values = typing.get_args(values[0])
     return values or ("",)

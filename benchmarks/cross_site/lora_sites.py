@@ -53,8 +53,8 @@ PRETRAINED = "before fine-tuning"
 TUNING = {"seed": 0, "split": "validation", "test_windows": 21}
 TESTING = {"split": "test", "test_windows": 63}
 ALGORITHMS: dict[str, Options] = {
-    POOLED: {"method": "all_reduce"},
-    RECIPE: {"method": "diloco", "period": 30, "compress": "int8"},
+    POOLED: {"algorithm": "all_reduce"},
+    RECIPE: {"algorithm": "diloco", "period": 30, "compress": "int8"},
 }
 # Both sides try equally many settings.
 CANDIDATES: dict[str, list[Options]] = {

@@ -41,7 +41,6 @@ RECIPES: dict[str, dict[str, Any]] = {
     "`one_bit`": {"recipe": "one_bit"},
     # On the validation set of the tuning, this outer rate was better than 1 and 2.
     "`one_bit` with error feedback": {"recipe": "one_bit", "compress": "sign", "outer_rate": 1.4},
-    "`pre_training`": {"recipe": "pre_training"},
 }
 
 

@@ -25,7 +25,7 @@ from jaxdist.errors import Refused
 from jaxdist.run.config.recipes import format_flags
 
 SITES = 2
-RECIPE = {"method": "streaming_diloco", "merge": "progress", "batch_size": 1, "test_windows": 4}
+RECIPE = {"algorithm": "streaming_diloco", "merge": "progress", "batch_size": 1, "test_windows": 4}
 
 
 def step_seconds(records: Sequence[Mapping[str, Any]]) -> float:

@@ -34,9 +34,9 @@ SMALL = {"width": 64, "context": 64, "batch_size": 4, "steps": 1200, "test_windo
 INNER = {"learning_rate": 0.016, "momentum": 0.9, "decay_to": 0.03, "warmup": 0.1}
 # Where the search begins. Error feedback would hold back a quarter of each int4 message for a whole period.
 STARTS: dict[str, Options] = {
-    "data parallelism": {"method": "all_reduce", **INNER},
+    "data parallelism": {"algorithm": "all_reduce", **INNER},
     "sites": {
-        "method": "streaming_diloco",
+        "algorithm": "streaming_diloco",
         "period": 30,
         "delay": 3,
         "merge": "progress",
@@ -90,7 +90,7 @@ def train(*, held_out: str, workers: int = SITES, **options: Any) -> dict[str, A
 def make_experiment(**options: Any) -> jd.Experiment:
     """The experiment of the config, in which the workers compute what sites would."""
     config = config_module.load(CONFIG)
-    if options.get("method") == "all_reduce":
+    if options.get("algorithm") == "all_reduce":
         return config.experiment(**options)
 
     # Sites read each other's messages, and do not compress the mean again.

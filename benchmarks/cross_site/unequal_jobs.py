@@ -7,9 +7,9 @@
     python -m benchmarks unequal_jobs speeds --namespaces --round-seconds 20   # 13 minutes
 
 Each site is a process of `jaxdist train`, for which this file is the config. A step computes next to nothing,
-and takes a batch that is there after 30 ms, in the slow job after 90, as if accelerators were at work. With
-`--namespaces`, and for `link`, each job has a network namespace, 20 Mbit/s and 10 ms from the other, and they
-meet in an S3 server (moto) in that of the fast job: this needs root and iproute2.
+and takes a batch that is there after 30 ms, in the slow site after 90, as if accelerators were at work. With
+`--namespaces`, and for `link`, each site has a network namespace, 20 Mbit/s and 10 ms from the other, and
+they meet in an S3 server (moto) in that of the fast site: this needs root and iproute2.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ def experiment(
     period: int,
     step_seconds: float,
     folder: str = "",
-    job: int = 0,
+    site: int = 0,
     round_seconds: float = 0.0,
     compressor: str = "float32",
     ballast: int = 0,
@@ -78,7 +78,12 @@ def experiment(
             stream=task.stream,
         )
     timing = {"quorum": 1, "round_seconds": round_seconds} if round_seconds else {}
-    place: dict[str, Any] = {"job": job, "jobs": 2, "compressor": COMPRESSORS[compressor], **timing}
+    place: dict[str, Any] = {
+        "site": site,
+        "sites": 2,
+        "compressor": COMPRESSORS[compressor],
+        **timing,
+    }
     place["key_file"] = key_file or None
     place["unencrypted"] = not key_file
     return jd.Experiment(
@@ -143,33 +148,33 @@ def sites(*, namespaces: bool) -> Iterator[Sites]:
         yield Sites(room, "s3://bucket", prefixes, environment)
 
 
-def start(at: Sites, name: str, job: int | None, **options: Any) -> subprocess.Popen[bytes]:
+def start(at: Sites, name: str, site: int | None, **options: Any) -> subprocess.Popen[bytes]:
     """Starts one site of a run, or with None the only one."""
-    workdir = at.room / f"{name}-{job or 0}"
-    if job is not None:
-        slower = SLOWER if job else 1
-        place = {"job": job, "folder": f"{at.root}/{name}", "step_seconds": slower * STEP_SECONDS}
+    workdir = at.room / f"{name}-{site or 0}"
+    if site is not None:
+        slower = SLOWER if site else 1
+        place = {"site": site, "folder": f"{at.root}/{name}", "step_seconds": slower * STEP_SECONDS}
         options = place | options
     words = [f"--{key.replace('_', '-')}={value}" for key, value in options.items()]
     command = [sys.executable, "-m", "jaxdist", "train", __file__, f"--workdir={workdir}", *words]
     with workdir.with_suffix(".log").open("ab") as log:
         return subprocess.Popen(
-            [*at.prefixes[job or 0], *command], stdout=log, stderr=log, env=at.environment
+            [*at.prefixes[site or 0], *command], stdout=log, stderr=log, env=at.environment
         )
 
 
-def lines_of(at: Sites, name: str, job: int = 0) -> Lines:
+def lines_of(at: Sites, name: str, site: int = 0) -> Lines:
     """The metrics of a site so far."""
-    file = at.room / f"{name}-{job}" / "metrics.jsonl"
+    file = at.room / f"{name}-{site}" / "metrics.jsonl"
     return [*map(json.loads, file.read_text().split("\n")[:-1])] if file.exists() else []
 
 
 def finished(at: Sites, name: str, *jobs: subprocess.Popen[bytes]) -> Lines:
     """The metrics of the fast site, when all have ended."""
-    codes = [job.wait() for job in jobs]
+    codes = [site.wait() for site in jobs]
     if any(codes):
         logs = "".join(log.read_text()[-2000:] for log in at.room.glob(f"{name}-*.log"))
-        raise SystemExit(f"a job of {name} has failed: {logs}")
+        raise SystemExit(f"a site of {name} has failed: {logs}")
     return lines_of(at, name)
 
 
@@ -222,16 +227,16 @@ def speeds(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
     rows = [
         [
             "",
-            "steps a second of the fast job",
+            "steps a second of the fast site",
             f"seconds to loss {target['test/loss']:.3f}",
             "ratio",
             "requests",
         ]
     ]
-    rows.append(["one job with all machines", "-", f"{best:.1f}", "1.00", "-"])
+    rows.append(["one site with all machines", "-", f"{best:.1f}", "1.00", "-"])
     timed = {"steps": steps, "period": period, "round_seconds": round_seconds}
     for name, given in (("lockstep", options), ("timed", timed)):
-        lines = finished(at, name, *(start(at, name, job, **given) for job in (0, 1)))
+        lines = finished(at, name, *(start(at, name, site, **given) for site in (0, 1)))
         seconds = seconds_to(lines, target["test/loss"])
         kept = f"{rate(lines):.1f} of {free:.1f}, {100 * rate(lines) / free:.0f} %"
         rows.append([name, kept, f"{seconds:.1f}", f"{seconds / best:.2f}", requests(at, lines)])
@@ -241,7 +246,7 @@ def speeds(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
 def faults(at: Sites, period: int, round_seconds: float) -> list[list[str]]:
     """What the fast site loses if the slow one drops out for some rounds."""
     options = {"steps": (ROUNDS + 2) * period, "period": period, "round_seconds": round_seconds}
-    rows = [["the slow job is", "steps a second of the fast job", "jobs in each round"]]
+    rows = [["the slow site is", "steps a second of the fast site", "jobs in each round"]]
 
     def until(name: str, count: int) -> None:
         while sum("outer_seconds" in line for line in lines_of(at, name)) < count:
@@ -273,7 +278,7 @@ def outer_steps(at: Sites, parameters: int, compressors: Sequence[str]) -> list[
         for name, key in (compressor, ""), (f"{compressor}_sealed", key_file):
             options = {"steps": steps, "period": 1, "compressor": compressor, "ballast": parameters}
             options |= {"step_seconds": 0, "key_file": key}
-            finished(at, name, *(start(at, name, job, **options) for job in (0, 1)))
+            finished(at, name, *(start(at, name, site, **options) for site in (0, 1)))
             lines = lines_of(at, name, 1)[1:-1]  # the first compiles, the last stores the model
             seconds.append(f"{statistics.median(line['outer_seconds'] for line in lines):.2f}")
         command = [*at.prefixes[0], sys.executable, "-c", size, f"{at.root}/{name}/messages/1"]
@@ -307,7 +312,7 @@ def main(
     """Measures, and prints a table.
 
     Args:
-      what: unequal speeds, a job that is away, or plain and sealed messages on a slow link or in a folder.
+      what: unequal speeds, a site that is away, or plain and sealed messages on a slow link or in a folder.
       namespaces: whether the sites meet in a bucket behind a slow link.
       round_seconds: the time of a round.
       parameters: of the model, for `link` and `folder`.

@@ -42,18 +42,18 @@ WORKING = ("data", "step", "report", "evaluate", "save", "end")
 
 
 def experiment(
-    *, method: str = "gossip", workers: int = 6, steps: int = 400, save_every: int = 25
+    *, algorithm: str = "gossip", workers: int = 6, steps: int = 400, save_every: int = 25
 ) -> jd.Experiment:
     """Digits by one of four methods."""
     sgd = optax.sgd(0.05, momentum=0.9)
-    algorithm = {
+    algorithms = {
         "all_reduce": lambda: jd.all_reduce(sgd),
         "local_sgd": lambda: jd.local_sgd(sgd, period=10),
         "gossip": lambda: jd.gossip(sgd, jd.topology.ring(workers)),
         "diloco": lambda: jd.diloco(sgd, optax.sgd(0.7, momentum=0.9, nesterov=True), period=10),
-    }[method]()
+    }
     return jd.Experiment(
-        algorithm=algorithm,
+        algorithm=algorithms[algorithm](),
         task=jd.tasks.digits(workers, batch_size=16),
         steps=steps,
         workers=workers,
@@ -65,7 +65,7 @@ def experiment(
 def keywords(options: argparse.Namespace, method: str) -> dict[str, object]:
     """What the config is called with."""
     named = {"steps": options.steps, "save_every": options.save_every, "workers": options.workers}
-    return {"method": method, **named}
+    return {"algorithm": method, **named}
 
 
 @contextlib.contextmanager

@@ -84,7 +84,7 @@ class Places:
         return {"place": np.array([[[site, step]] for site in sites], np.int32)}
 
 
-def experiment(*, job: int, steps: int, round_seconds: float, key_file: str) -> jd.Experiment:
+def experiment(*, site: int, steps: int, round_seconds: float, key_file: str) -> jd.Experiment:
     """A site whose model counts the steps of all sites."""
     task = jd.tasks.Task(
         init=lambda key: jnp.zeros((SITES, steps), jnp.float32),
@@ -100,7 +100,7 @@ def experiment(*, job: int, steps: int, round_seconds: float, key_file: str) -> 
         save_every=100,
         steps_per_call=1,
         writers=(),
-        joint=jd.Joint(f"s3://{BUCKET}/{FOLDER}", site=job, sites=SITES, **timing),
+        joint=jd.Joint(f"s3://{BUCKET}/{FOLDER}", site=site, sites=SITES, **timing),
     )
 
 
@@ -194,18 +194,18 @@ class Sites:
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self._room, self._words, self._environment = room, words, environment
 
-    def start(self, job: int, skew_seconds: float) -> None:
+    def start(self, site: int, skew_seconds: float) -> None:
         """Starts a site, or starts it again."""
         command = [sys.executable, "-c", SITE, str(skew_seconds), "train", __file__, *self._words]
-        command += [f"--job={job}", f"--workdir={self._room / str(job)}"]
-        with (self._room / f"{job}.log").open("ab") as log:
-            self.processes[job] = subprocess.Popen(
+        command += [f"--site={site}", f"--workdir={self._room / str(site)}"]
+        with (self._room / f"{site}.log").open("ab") as log:
+            self.processes[site] = subprocess.Popen(
                 command, stdout=log, stderr=log, env=self._environment
             )
 
-    def kill(self, job: int) -> None:
+    def kill(self, site: int) -> None:
         """Ends a site with SIGKILL."""
-        process = self.processes.pop(job)
+        process = self.processes.pop(site)
         process.kill()
         process.wait()
 
@@ -253,31 +253,31 @@ def disturb(
     def progress() -> int:
         return len(witness.rounds)
 
-    def start(job: int) -> None:
-        sites.start(job, draw.uniform(-12, 12) * 3600)
+    def start(site: int) -> None:
+        sites.start(site, draw.uniform(-12, 12) * 3600)
 
     def are_back(jobs: Iterable[int]) -> Callable[[], bool]:
         since, awaited = len(witness.rounds), {*jobs}
         return lambda: (
             awaited
-            <= {job for n, x in [*witness.rounds.items()] if n > since for job in x.members()}
+            <= {site for n, x in [*witness.rounds.items()] if n > since for site in x.members()}
         )
 
-    for job in range(SITES):
-        start(job)
+    for site in range(SITES):
+        start(site)
         time.sleep(draw.uniform(0.25, 1) * seconds)
     after(0, are_back(range(SITES)))
     struck: Counter[str] = Counter()
     for burst in bursts:
         time.sleep(draw.uniform(0, seconds))
-        for kind, job in burst.items():
+        for kind, site in burst.items():
             if kind == "kill":
-                sites.kill(job)
-                start(job)
+                sites.kill(site)
+                start(site)
             elif kind == "freeze":
-                sites.processes[job].send_signal(signal.SIGSTOP)
+                sites.processes[site].send_signal(signal.SIGSTOP)
             else:
-                witness.to_damage[job] = draw.random() < 0.5
+                witness.to_damage[site] = draw.random() < 0.5
         if "freeze" in burst:
             after(draw.randint(1, 2))
             time.sleep(draw.uniform(0, seconds))
@@ -296,15 +296,15 @@ def audit(witness: Witness, models: list[np.ndarray]) -> dict[str, Any]:
     deliveries = [x for chosen in witness.rounds.values() for x in chosen.deliveries]
     counts, expected = Counter(x.token for x in deliveries), np.zeros_like(models[0])
     for x in deliveries:
-        job, _, stamp = witness.heads[x.token]
-        expected[job, stamp.step - stamp.steps : stamp.step] += x.weight
+        site, _, stamp = witness.heads[x.token]
+        expected[site, stamp.step - stamp.steps : stamp.step] += x.weight
     sound = witness.heads.keys() - witness.spoiled
     # A site writes a damaged message again. If the others have left it out by then, it was not lost.
     damaged = {witness.heads[token][:2] for token in witness.spoiled & witness.heads.keys()}
     too_late = {token for token in sound - counts.keys() if witness.heads[token][:2] in damaged}
     weights = np.bincount([x.site for x in deliveries], [x.weight for x in deliveries], SITES)
     sent = witness.heads.values()
-    work = np.bincount([job for job, _, _ in sent], [x.steps for _, _, x in sent], SITES)
+    work = np.bincount([site for site, _, _ in sent], [x.steps for _, _, x in sent], SITES)
     weights, work = weights / weights.sum(), work / work.sum()
     return {
         "rounds": len(witness.rounds),
@@ -349,9 +349,9 @@ def soak(
             (room / HOLD).unlink()
             sites.until(sites.have_ended, lambda: len(witness.rounds))
         finally:
-            for job in [*sites.processes]:
-                sites.kill(job)
-    models = [np.asarray(jd.load_model(room / str(job)).params) for job in range(SITES)]
+            for site in [*sites.processes]:
+                sites.kill(site)
+    models = [np.asarray(jd.load_model(room / str(site)).params) for site in range(SITES)]
     server = "SeaweedFS" if has_seaweedfs() else "moto"
     return {"server": server, "faults": dict(struck), **audit(witness, models)}
 

@@ -50,7 +50,7 @@ else:
             steps=STEPS,
             workers=1,
             save_every=4,
-            joint=jd.Joint(f"{folder}/sites", job=0, jobs=1) if way == "joint" else None,
+            joint=jd.Joint(f"{folder}/sites", site=0, sites=1) if way == "joint" else None,
         )
         jd.train(experiment, f"{folder}/run", log=lambda line: None)
 peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (

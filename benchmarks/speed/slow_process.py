@@ -64,7 +64,7 @@ class Slow:
 
 def experiment(
     *,
-    method: str = "gossip_ring",
+    algorithm: str = "gossip_ring",
     workers: int = 4,
     milliseconds: float = 20.0,
     report_every: int = 0,
@@ -73,7 +73,7 @@ def experiment(
     task = jd.tasks.digits(workers, batch_size=8)
     slow = task._replace(stream=Slow(task.stream, milliseconds / 1000))
     return jd.Experiment(
-        algorithm=METHODS[method](workers),
+        algorithm=METHODS[algorithm](workers),
         task=slow,
         steps=10**9,
         workers=workers,

@@ -2,7 +2,7 @@
 
     python configs/studies/precision_of_sums.py
 
-A small transformer learns bytes, as in configs/gpt_all_reduce.py, with one window of 64 bytes for each worker
+A small transformer learns bytes, as in configs/gpt.py, with one window of 64 bytes for each worker
 and step. Both runs of a seed begin with the same parameters and get the same batches.
 """
 

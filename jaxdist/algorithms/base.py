@@ -14,7 +14,6 @@ from jaxdist.algorithms.optax_tools.local_skips import drop_skipped_update
 from jaxdist.algorithms.optax_tools.optimizer_states import find_raw_keys
 from jaxdist.communication import reduction
 from jaxdist.communication.reduction import shards
-from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.errors import Refused
 from jaxdist.jaxprs.traversal import find_read_variables
 from jaxdist.simulation.waiting import Synchronization
@@ -45,7 +44,6 @@ class State(NamedTuple, Generic[ModelT]):
     stays_on_its_mesh = True  # see `under_any_mesh`
 
 
-@keep_arguments
 class Resize(NamedTuple):
     """How a state is converted when the number of workers changes.
 
@@ -60,7 +58,6 @@ class Resize(NamedTuple):
     summary: str
 
 
-@keep_arguments
 class Variants(NamedTuple):
     """The variants of a step, for an algorithm whose messages differ from step to step.
 
@@ -190,7 +187,6 @@ def _drop_stale_fields_on_replace(cls: T) -> T:
     return cls
 
 
-@keep_arguments
 @_drop_stale_fields_on_replace
 class Algorithm(NamedTuple):
     """A distributed training algorithm, written from the point of view of one worker.
@@ -498,6 +494,3 @@ def refuse_others(name: str, others: tuple[Any, ...]) -> None:
             f"jd.{name} was also given {', '.join(map(repr, others))}, which it does not take: every "
             "worker averages with all others; leave it out, or write jd.gossip(optimizer, topology)"
         )
-
-
-keep_names(__name__)

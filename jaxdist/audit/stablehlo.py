@@ -5,8 +5,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.deprecated import keep_arguments
-
 KINDS = ("all_reduce", "all_gather", "reduce_scatter", "all_to_all", "collective_permute")
 
 
@@ -96,7 +94,6 @@ def _collective(
     return Collective(kind, dtype, shape, size, branch, conditional, loop)
 
 
-@keep_arguments
 def bytes_by_branch(listed: list[Collective]) -> dict[tuple[str, ...], int]:
     """Sums the bytes of collectives by branch; the key () is for those that always run."""
     sums: dict[tuple[str, ...], int] = {}

@@ -85,7 +85,7 @@ def save(
 @under_any_mesh
 def restore(
     directory: str | os.PathLike[str],
-    like: PyTree,
+    like: PyTree = None,
     *,
     step: int | None = None,
 ) -> Restored | None:
@@ -97,6 +97,7 @@ def restore(
       directory: the directory given to `save`.
       like: a state of arrays or of `jax.ShapeDtypeStruct`s with the expected tree, shapes and dtypes. Its
         shardings may differ from those of the saved state. Leaves without a sharding go to the first device.
+        Without `like`, the state is a dict of all arrays by their stored paths, in the memory of the host.
       step: the step to restore; None restores the newest intact one.
 
     Returns:
@@ -114,6 +115,8 @@ def restore(
       >>> found = jd.checkpoint.restore(folder.name, {"w": jnp.zeros(3)})
       >>> found.step, found.state["w"].tolist(), found.extra
       (100, [1.0, 1.0, 1.0], {'epoch': 2})
+      >>> jd.checkpoint.restore(folder.name).state
+      {"['w']": Array([1., 1., 1.], dtype=float32)}
       >>> folder.cleanup()
     """
     return read(directory, like, step=step)

@@ -1,6 +1,7 @@
 """Restores the newest checkpoint that is intact for all processes; each reads what its devices need."""
 
 import os
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -9,7 +10,6 @@ import jax
 
 from jaxdist.checkpoint import checks, orbax_arrays, step_folders, stored_leaves, verified_files
 from jaxdist.checkpoint.stored_leaves import Leaves
-from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import NothingIntact, Refused
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.storage import manifest
@@ -21,7 +21,6 @@ MAX_REMOVED_STEPS = 10
 Reader = Callable[[Path, int, dict[str, jax.ShapeDtypeStruct]], dict[str, Any]]
 
 
-@keep_arguments
 class Restored(NamedTuple):
     """A restored state, and what was saved with it.
 
@@ -53,6 +52,8 @@ def read(
       step: see `checkpoint.restore`.
       heartbeat: called whenever any process makes progress.
     """
+    if like is None:
+        return read_arrays(directory, None, step=step, heartbeat=heartbeat)
     leaves = orbax_arrays.leaves_with_paths(like)
     restored = read_arrays(directory, leaves, step=step, heartbeat=heartbeat)
     if restored is None:
@@ -62,7 +63,7 @@ def read(
 
 def read_arrays(
     directory: str | os.PathLike[str],
-    leaves: Leaves,
+    leaves: Leaves | None,
     *,
     step: int | None = None,
     heartbeat: Callable[[], None] = lambda: None,
@@ -73,7 +74,8 @@ def read_arrays(
 
     Args:
       directory: see `read`.
-      leaves: path and shape of each array, as `orbax_arrays.leaves_with_paths` returns them.
+      leaves: path and shape of each array, as `orbax_arrays.leaves_with_paths` returns them. None means
+        all stored arrays, in a dict by their stored paths.
       step: see `read`.
       heartbeat: see `read`.
       partial: the format of the paths (`manifest.FORMAT`), if the state may have other arrays too, which are
@@ -132,7 +134,7 @@ def _try_restore_step(
     root: Path,
     local_root: Path,
     step: int,
-    leaves: Leaves,
+    wanted: Leaves | None,
     exchange: keepalive.Exchange,
     *,
     partial: int | None,
@@ -146,6 +148,10 @@ def _try_restore_step(
     if fault:
         return fault
 
+    leaves = wanted
+    if leaves is None:
+        leaves = stored_leaves.list_stored(metadata)
+        partial = metadata["format"]
     plan = stored_leaves.plan_restore(step, metadata, leaves, partial=partial)
     targets = orbax_arrays.make_targets(plan.needed)
     fault = verified_files.fetch_arrays(
@@ -182,7 +188,14 @@ def _try_restore_step(
     checks.check_fits(
         step, orbax_arrays.describe_leaves(restored_leaves), orbax_arrays.describe_leaves([*leaves])
     )
-    return Restored(arrays, step, metadata["extra"], ())
+    state = _index_by_path(restored_leaves) if wanted is None else arrays
+    return Restored(state, step, metadata["extra"], ())
+
+
+def _index_by_path(leaves: Leaves) -> dict[str, jax.Array]:
+    """A path that a custom pytree gives to several leaves gets their positions."""
+    counts = Counter(path for path, _ in leaves)
+    return {path if counts[path] == 1 else f"{path}#{i}": x for i, (path, x) in enumerate(leaves)}
 
 
 def _agree_on_fault(exchange: keepalive.Exchange, own_fault: str) -> str:

@@ -8,11 +8,13 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.sharding import NamedSharding, PartitionSpec
+from jax.sharding import NamedSharding, PartitionSpec, make_single_device_sharding
 
 from jaxdist.checkpoint import checks, migrations, orbax_arrays
 from jaxdist.checkpoint.migrations import Origin
 from jaxdist.errors import Refused
+from jaxdist.processes.global_arrays import host_device
+from jaxdist.utils.keys import dtype_named
 
 Leaves = Sequence[tuple[str, Any]]
 
@@ -29,6 +31,15 @@ class Plan(NamedTuple):
     needed: dict[int, Any]
     origins: list[Origin]
     source_positions: list[list[int]]
+
+
+def list_stored(metadata: Mapping[str, Any]) -> Leaves:
+    """The leaves of a step as they are stored, to be read into the memory of the host."""
+    host = make_single_device_sharding(host_device())
+    return [
+        (path, jax.ShapeDtypeStruct(tuple(shape), dtype_named(dtype), sharding=host))
+        for path, shape, dtype in metadata["leaves"]
+    ]
 
 
 def plan_restore(

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import metadata
 
-from jaxdist import deprecated
 from jaxdist.cli import (
     accelerators,
     advise,
@@ -183,7 +182,3 @@ def _say(error: str, code: int) -> int:
     line = conceal_text(" ".join(error.split()))
     print(terminal.printable(f"jaxdist: {line}"), file=sys.stderr)
     return code
-
-
-# The script `jaxdist` of an installation that is older than this file calls jaxdist.cli.main.
-deprecated.keep_call(main)

@@ -75,6 +75,7 @@ def run(
     target = metric_records.read_target("--until", until) if until else None
     runs = sweep.members(values, seeds)
     folder = workdir or paths.folder(f"runs/{Path(config).stem}_sweep")
+    runs = sweep.in_folder(runs, folder)
 
     def log(line: str) -> None:
         terminal.print_line(line, sys.stdout)

@@ -116,6 +116,7 @@ def _train_joined(
     from jaxdist.execution.sharding import state_sharding
     from jaxdist.processes import barriers, coordinator
     from jaxdist.run.config import config_file
+    from jaxdist.run.config.upgrade_hint import point_to_changelog
     from jaxdist.run.entry.train_config import train_config
     from jaxdist.run.experiment import get_best_metric
     from jaxdist.run.identity import handshake
@@ -128,7 +129,8 @@ def _train_joined(
     log = (lambda line: terminal.print_line(line, sys.stdout)) if first else lambda line: None
     resume = choose_resume(for_this_attempt(resume), log)
     data_version = config_file.read_data_version(folder, resume)
-    config = config_file.read(path, arguments, data_version=data_version)
+    with point_to_changelog(folder):
+        config = config_file.read(path, arguments, data_version=data_version)
     handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     if first:
         experiment = config.experiment

@@ -25,7 +25,6 @@ def prepare(
     name: str,
     *,
     data_dir: str | os.PathLike[str] | None = None,
-    say: Callable[[str], None] = print,
     log: Callable[[str], None] | None = None,
 ) -> Path:
     """Downloads a data set and writes it as array_record, unless it is already prepared.
@@ -36,7 +35,6 @@ def prepare(
     Args:
       name: `"digits"`, or any builder of TFDS: `"mnist"`, `"emnist/balanced"`.
       data_dir: the folder of all data sets. None means `TFDS_DATA_DIR`, or `~/tensorflow_datasets`.
-      say: the earlier name of `log`.
       log: called with each message for the user. By default they are printed.
 
     Returns:
@@ -46,7 +44,7 @@ def prepare(
       Refused: the name is unknown, TensorFlow or another package is missing, or there is no network. In the
         last case the message lists the files to download manually, and the folder to put them in.
     """
-    log = log_of(log, say)
+    log = log_of(log)
     name = name.removeprefix(prepared_sets.PREFIX)
     root = prepared_sets.directory(data_dir)
     full = prepared_sets.PREFIX + name

@@ -34,7 +34,6 @@ __all__ = [
 ]
 
 PREFIX = "tfds:"
-ARRAYS = arrays.RELEASED_CACHE
 INFO = "dataset_info.json"
 
 

@@ -10,7 +10,6 @@ import numpy as np
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.resizing import replace_outliers
-from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.execution import program
 from jaxdist.execution.sharding.placement import put_global
@@ -28,7 +27,6 @@ PARAMETERS_ONLY = (
 )
 
 
-@keep_arguments
 class Resized(NamedTuple):
     """A state for another number of workers.
 

@@ -14,7 +14,6 @@ from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
-from jaxdist.deprecated import keep_arguments
 from jaxdist.execution import detectors, frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.trainer_checks import TrainerChecks
@@ -54,7 +53,6 @@ class EvaluationResult(NamedTuple):
     workers: PyTree
 
 
-@keep_arguments
 @dataclass(init=False, eq=False, repr=False)
 class Trainer:
     """Trains a model with an algorithm on a mesh; made by `jd.execute`.

@@ -9,11 +9,9 @@ import numpy as np
 from flax import linen as nn
 from flax.typing import Dtype
 
-from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 
 
-@keep_arguments
 class MLP(nn.Module):
     """Dense layers with ReLU between them, over the flattened input.
 

@@ -14,7 +14,6 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.checkpoint.retention import Keep, check_keep
 from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.stream import Stream
-from jaxdist.deprecated import keep_arguments
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.arguments import warn_of_numbers
@@ -44,7 +43,6 @@ from jaxdist.utils.arguments import check_count, check_period, check_seed, is_co
 DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
 
 
-@keep_arguments
 @dataclass(frozen=True, kw_only=True)
 class Experiment(Generic[ModelT]):
     """The complete definition of a run.

@@ -9,7 +9,6 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.deprecated import keep_arguments
 from jaxdist.errors import Refused
 from jaxdist.utils import keys
 from jaxdist.worker import scope
@@ -115,7 +114,6 @@ def masks(faults: Faults, step: jax.Array, workers: int) -> Masks:
     )
 
 
-@keep_arguments
 @contextlib.contextmanager
 def happening(*these: Masks) -> Iterator[None]:
     """Applies these faults, in addition to the current ones, to everything that is traced inside.

@@ -4,7 +4,6 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from jaxdist.deprecated import keep_arguments, keep_names
 from jaxdist.simulation import network
 from jaxdist.simulation.network import Network
 from jaxdist.topology import Topology
@@ -36,7 +35,6 @@ class Exchange(NamedTuple):
         return size_bytes * workers / (workers + 1) if self.sharded else size_bytes
 
 
-@keep_arguments
 class Synchronization(NamedTuple):
     """When the workers of an algorithm synchronize.
 
@@ -159,6 +157,3 @@ def neighbors(topology: Topology, *, ahead: int = 0, overlaps: bool = False) -> 
         return Exchange(listens, seconds)
 
     return Synchronization(exchange, topology.period, overlaps=overlaps)
-
-
-keep_names(__name__)

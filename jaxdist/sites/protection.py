@@ -10,7 +10,7 @@ from jaxdist.sites.settings import Joint
 from jaxdist.type_aliases import Log
 from jaxdist.utils.policies import PRIVACY, Identity
 
-MIXED_PRIVACY = "if that is intended, write mixed_privacy=True (--mixed-privacy) at all sites"
+MIXED_PRIVACY = "if that is intended, write mixed_privacy=True at all sites"
 
 
 def check_key(joint: Joint) -> None:
@@ -20,9 +20,9 @@ def check_key(joint: Joint) -> None:
     if is_bucket and joint.key is None and not is_permitted:
         raise Refused(
             f"without a key, whoever has access to {joint.root} could read the updates: run jaxdist key "
-            'sites.key, and at all sites write key_file="sites.key" (--key-file), or set '
+            'sites.key, and at all sites write key_file="sites.key", or set '
             f"{sealing.VARIABLE}; to do without, as a training that began without a key must, write "
-            "unencrypted=True (--unencrypted)"
+            "unencrypted=True"
         )
 
 

@@ -1,7 +1,7 @@
 """`jd.Joint`: the place of a site among several that train one model."""
 
 import os
-from dataclasses import dataclass, fields
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any, Literal
 
@@ -19,7 +19,7 @@ Agreed = dict[str, dict[str, Any]]
 SWITCHES = "share_metrics", "wait_for_restart", "unencrypted", "mixed_privacy", "compare_outputs"
 
 
-@dataclass(frozen=True, init=False)
+@dataclass(frozen=True)
 class Joint:
     """Cross-site training: several sites train one model, and synchronize through a shared folder.
 
@@ -90,8 +90,6 @@ class Joint:
       share_metrics: whether this site shares the sums and counts of its evaluations. All sites then record
         the metrics of the pooled examples of those that do, as `NAME/pooled_METRIC`.
       min_examples: an evaluation with fewer examples at this site is not shared.
-      job: the earlier name of `site`.
-      jobs: the earlier name of `sites`.
       wait_for_restart: whether the others wait for a site that has died, up to `deadline_seconds`. It then
         repeats its steps, and the result is that of a training without the failure. With False, they leave
         it out as soon as its lock shows that it is gone, and do not wait while it catches up.
@@ -131,19 +129,20 @@ class Joint:
     """
 
     folder: str | os.PathLike[str]
+    _: KW_ONLY
     site: int
     sites: int
-    deadline_seconds: float
-    compressor: Compressor | Feedback | None
-    workers: int | None
-    topology: Topology | None
-    quorum: int | None
-    round_seconds: float | None
-    key_file: str | os.PathLike[str] | None
-    weight: float | None
-    min_sites: int | None
-    share_metrics: bool
-    min_examples: int
+    deadline_seconds: float = 600.0
+    compressor: Compressor | Feedback | None = None
+    workers: int | None = None
+    topology: Topology | None = None
+    quorum: int | None = None
+    round_seconds: float | None = None
+    key_file: str | os.PathLike[str] | None = None
+    weight: float | None = None
+    min_sites: int | None = None
+    share_metrics: bool = False
+    min_examples: int = 10
     wait_for_restart: bool = True
     initial_sites: int | None = None
     route: Literal["gather", "exchange"] | None = None
@@ -155,45 +154,7 @@ class Joint:
     mixed_privacy: bool = False
     compare_outputs: bool = True
 
-    def __init__(
-        self,
-        folder: str | os.PathLike[str],
-        *,
-        site: int | None = None,
-        sites: int | None = None,
-        deadline_seconds: float = 600.0,
-        compressor: Compressor | Feedback | None = None,
-        workers: int | None = None,
-        topology: Topology | None = None,
-        quorum: int | None = None,
-        round_seconds: float | None = None,
-        key_file: str | os.PathLike[str] | None = None,
-        weight: float | None = None,
-        min_sites: int | None = None,
-        share_metrics: bool = False,
-        min_examples: int = 10,
-        job: int | None = None,
-        jobs: int | None = None,
-        wait_for_restart: bool = True,
-        initial_sites: int | None = None,
-        route: Literal["gather", "exchange"] | None = None,
-        signing_key_file: str | os.PathLike[str] | None = None,
-        members_file: str | os.PathLike[str] | None = None,
-        continue_from: str | os.PathLike[str] | None = None,
-        continue_at: int | None = None,
-        unencrypted: bool = False,
-        mixed_privacy: bool = False,
-        compare_outputs: bool = True,
-    ) -> None:
-        # The earlier names take precedence, because `dataclasses.replace(joint, job=1)` passes both.
-        arguments = {
-            **locals(),
-            "site": site if job is None else job,
-            "sites": sites if jobs is None else jobs,
-        }
-        for field in fields(self):
-            object.__setattr__(self, field.name, arguments[field.name])
-
+    def __post_init__(self) -> None:
         self._check_folder_and_site()
         self._check_rounds()
         self._check_key_files()
@@ -269,16 +230,6 @@ class Joint:
                 )
         elif self.compressor is not None:
             check_compressor("jd.Joint", self.compressor)
-
-    @property
-    def job(self) -> int:
-        """The earlier name of `site`."""
-        return self.site
-
-    @property
-    def jobs(self) -> int:
-        """The earlier name of `sites`."""
-        return self.sites
 
     @property
     def is_lockstep(self) -> bool:

@@ -10,6 +10,7 @@ In other stores than S3 and GCS, a delayed renewal can also undo a takeover, whi
 """
 
 import contextlib
+import contextvars
 import json
 import math
 import os
@@ -29,6 +30,7 @@ from jaxdist.utils import linux
 LOCK = "lock"
 RENEW_SECONDS = 7.0
 STALE_SECONDS = 30.0
+RELEASE_SECONDS = 10.0
 # After a takeover, a process waits so long to see whether another one has taken the lock at the same time.
 SETTLE_SECONDS = 1.0
 POLLS_PER_RENEWAL = 5
@@ -134,8 +136,15 @@ class _Lease:
             )
 
     def release(self) -> None:
-        """Removes the lock, unless it now belongs to another process."""
+        """Removes the lock, unless the store does not answer soon. The lock then becomes stale."""
         self._released.set()
+        context = contextvars.copy_context()
+        removal = threading.Thread(target=context.run, args=[self._remove], daemon=True)
+        removal.start()
+        removal.join(RELEASE_SECONDS)
+
+    def _remove(self) -> None:
+        """Removes the lock, unless it now belongs to another process."""
         self._thread.join()  # A running renewal would create the lock again.
         del _RENEWALS[self._token]
 

@@ -1,8 +1,6 @@
 """Text files as people save them: byte-order marks, UTF-16 and the line ends of other systems."""
 
 import codecs
-import contextlib
-import re
 
 from jaxdist.errors import Refused
 
@@ -14,9 +12,6 @@ MARKS = {
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
-
-# The comment in the first two lines of a program that declares its encoding (PEP 263).
-CODING = rb"(?:[ \t\f]*(?:#.*)?\n)?[ \t\f]*#.*?coding[:=][ \t]*([-\w.]+)"
 
 
 def as_utf8(content: bytes) -> bytes:
@@ -31,24 +26,6 @@ def as_utf8(content: bytes) -> bytes:
         mark = next((mark for mark in MARKS if content.startswith(mark)), b"")
         content = content[len(mark) :].decode(encoding, "replace").encode()
     return content.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-
-
-def as_program(content: bytes) -> str:
-    """Decodes Python source code.
-
-    The encoding is that of its byte-order mark or its `coding` comment. Without them it is UTF-8, or else
-    cp1252, in which editors on Windows save. If that guess is wrong, only letters in comments and strings
-    differ.
-
-    >>> as_program("# café".encode()), as_program("# café".encode("cp1252"))
-    ('# café', '# café')
-    """
-    text = as_utf8(content)
-    comment = None if content.startswith(tuple(MARKS)) else re.match(CODING, text)
-    for encoding in ([comment[1].decode()] if comment else []) + ["utf-8", "cp1252"]:
-        with contextlib.suppress(LookupError, UnicodeDecodeError):
-            return text.decode(encoding)
-    return text.decode("latin-1")
 
 
 def as_text(content: bytes, name: str) -> str:

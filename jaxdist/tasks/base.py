@@ -9,7 +9,6 @@ import jax
 
 from jaxdist.adapter.roles import Untrained, make_untrained
 from jaxdist.adapter.selectors import Selector
-from jaxdist.deprecated import keep_arguments
 from jaxdist.execution.gradient import Loss
 from jaxdist.type_aliases import ModelT, Params, PyTree
 
@@ -120,28 +119,17 @@ class Site(NamedTuple):
     """A site of `jd.Joint` while it fits its inputs to those of all sites; see `Task.for_site`.
 
     Attributes:
-      job: its number.
-      jobs: the number of sites.
+      site: its number.
+      sites: the number of sites.
       exchange: `exchange(name, summary)` -> the JSON summaries of the sites by their numbers. These are the
         same at all sites, and lack that of a site that has joined later.
     """
 
-    job: int
-    jobs: int
+    site: int
+    sites: int
     exchange: Callable[[str, Any], dict[int, Any]]
 
-    @property
-    def site(self) -> int:
-        """Its number, as `jd.Joint` calls it."""
-        return self.job
 
-    @property
-    def sites(self) -> int:
-        """The number of sites, as `jd.Joint` calls it."""
-        return self.jobs
-
-
-@keep_arguments
 class Task(NamedTuple, Generic[ModelT]):
     """Data, model, loss and evaluations of an experiment.
 

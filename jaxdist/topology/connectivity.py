@@ -4,8 +4,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-SMALL = 1000  # up to this many workers, connectivity is first checked without SciPy
-
 
 def components(a: np.ndarray, b: np.ndarray, *, size: int) -> np.ndarray:
     """The connected component of each worker, with edges taken in both directions.
@@ -52,9 +50,7 @@ def _shortened(group: Sequence[int], *, most: int) -> list[str]:
 def _lowest_members(
     start: np.ndarray, end: np.ndarray, size: int, *, connection: str
 ) -> np.ndarray:
-    # Most graphs are small and connected, and importing SciPy's graph routines takes a quarter of a second.
-    if size <= SMALL and _is_connected(start, end, size, connection=connection):
-        return np.zeros(size, np.int64)
+    # Importing SciPy's graph routines takes a quarter of a second.
     from scipy.sparse import coo_array
     from scipy.sparse.csgraph import connected_components
 
@@ -63,17 +59,3 @@ def _lowest_members(
     # The first worker with a label is the lowest member of its component.
     _, lowest, component = np.unique(labels, return_index=True, return_inverse=True)
     return lowest[component]
-
-
-def _is_connected(start: np.ndarray, end: np.ndarray, size: int, *, connection: str) -> bool:
-    both = np.concatenate([start, end]), np.concatenate([end, start])
-    ways = [both] if connection == "weak" else [(start, end), (end, start)]
-    return all(_reaches_all(*way, size) for way in ways)
-
-
-def _reaches_all(start: np.ndarray, end: np.ndarray, size: int) -> bool:
-    """Whether edges lead from worker 0 to all others."""
-    reached, before = np.arange(size) == 0, 0
-    while before < (before := np.count_nonzero(reached)):
-        reached[end[reached[start]]] = True
-    return before == size

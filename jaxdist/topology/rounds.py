@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from jaxdist.deprecated import keep_arguments
 from jaxdist.topology import permutations
 
 
@@ -20,7 +19,6 @@ class Permutations(NamedTuple):
     weights: np.ndarray  # float64 [k, n]: 0 for entries that only complete a permutation
 
 
-@keep_arguments
 @dataclass(frozen=True, eq=False)
 class Round:
     """One round as a sparse matrix; made by `round_of`, which sorts the edges.

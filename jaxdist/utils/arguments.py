@@ -210,23 +210,21 @@ def log_nothing(message: str) -> None:
     """The log of `verbose=False`. A run with this log shows no progress either."""
 
 
-def log_of(log: Any, say: Callable[[str], None], *, verbose: bool = True) -> Callable[[str], Any]:
-    """The function for messages, which may be given under its earlier name.
+def log_of(log: Any, *, verbose: bool = True) -> Callable[[str], Any]:
+    """The function for messages, which are printed by default.
 
-    >>> log_of("run.log", print)
+    >>> log_of("run.log")
     Traceback (most recent call last):
     jaxdist.Refused: log='run.log': expected a function; write for example log=logger.info
     """
     if not verbose:
-        if log is not None or say is not print:
+        if log is not None:
             raise Refused(
                 "verbose=False shows no messages, so log would get none: write only one of them"
             )
         return log_nothing
     if log is None:
-        return say
+        return print
     if not callable(log):
         raise Refused(f"log={log!r}: expected a function; write for example log=logger.info")
-    if say is not print:
-        raise Refused("say is the earlier name of log: write only log")
     return log

@@ -8,16 +8,19 @@ from typing import Any
 MARK = "<secret>"
 # An option holds a secret if its name ends like the first pattern of a pair, and its value is the second.
 SECRET_OPTIONS = (
-    (r"passw(or)?d|passphrase|secret|(api|access|secret|private)_?key", r".+"),
+    (r"passw(or)?d|passphrase|pwd|(db|user)_pass|secret|(api|access|secret|private)_?key", r".+"),
     (r"token|auth|authorization", r"(Bearer |Basic )?[^\s<>\[\]]{6,}"),
     (r"[a-z]+_key", r"(?=(\D*\d){3})[\w+=-]{20,}"),
 )
 TOKENIZER_OPTION = re.compile(
     r"(^|_)(begin|bos|cls|end|eos|mask|pad|sep|special|start|stop|unk)_token$"
 )
-# The first group of each pattern stays, and the rest is a secret.
+# In URLs and connection strings, the first group of each pattern stays, and the rest is a secret.
 URL_SECRETS = (
-    re.compile(r"(://[^\s/:@]*:)[^\s/]+(?=@)"),
+    re.compile(r"(://[^\s/:@]*:)(?!\d+/)[^\s'\"]+(?=@)"),  # Digits before a slash are a port.
+    re.compile(
+        r"((?:;|\b(?:host|user|dbname)=\S*[^\s,] +)(?:password|pwd)=)[^\s;'\"]+", re.IGNORECASE
+    ),
     re.compile(r"(https?://)[^\s/:@]+(?=@)"),
     re.compile(
         r"([?&][\w-]*(?:token|sig|signature|key|password|secret)=)[^\s&#'\"]+", re.IGNORECASE

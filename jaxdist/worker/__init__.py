@@ -1,6 +1,5 @@
 """Collectives between workers on any number of devices; the only package that knows the device layout."""
 
-from jaxdist.deprecated import keep_names
 from jaxdist.worker.collectives import PyTree as PyTree
 from jaxdist.worker.collectives import all_gather as all_gather
 from jaxdist.worker.collectives import all_to_all as all_to_all
@@ -66,5 +65,3 @@ __all__ = [
     "vary",
     "with_worker_count",
 ]
-
-keep_names(__name__)

@@ -103,7 +103,7 @@ def test_data_parallelism_has_all_of_the_recipe_that_is_not_about_communication(
     }
     different = {name for name in recipe if baseline.get(name) != recipe[name]}
     assert different == of_the_exchange | {
-        "method",
+        "algorithm",
         "warmup",
     }  # The warm-up is tuned for each side.
 

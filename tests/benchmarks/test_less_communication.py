@@ -32,7 +32,7 @@ def test_the_best_validation_loss_is_compared_with_other_seeds_on_the_test_set(
 
     def train(options, *, seed, held_out, evaluations):
         calls.append((seed, held_out))
-        is_local = options["method"] == "diloco"
+        is_local = options["algorithm"] == "diloco"
         loss = (abs(options["learning_rate"] - 2) + 1 + seed) * (1 + 0.01 * seed * is_local)
         return benchmark.Curve([1e6 if is_local else 1e8], [loss])
 

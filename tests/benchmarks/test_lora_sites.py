@@ -78,7 +78,7 @@ def test_the_recipe_is_the_best_setting_on_the_page():
 @pytest.mark.slow
 @pytest.mark.processes
 def test_one_launch_gives_the_losses_of_real_sites(tmp_path, options):
-    options |= {"method": "diloco", "period": 10}
+    options |= {"algorithm": "diloco", "period": 10}
     launch = lora_in_one_launch.train_together(tmp_path, **options)
     sites = lora_sites.train_sites(tmp_path, **options)
     np.testing.assert_allclose(launch["losses"], sites["losses"], rtol=1e-4)
@@ -86,5 +86,5 @@ def test_one_launch_gives_the_losses_of_real_sites(tmp_path, options):
 
 @pytest.mark.slow
 def test_a_site_alone_is_the_best_on_its_own_text(tmp_path, options):
-    losses = lora_in_one_launch.train_alone(tmp_path, method="all_reduce", **options)["sites"]
+    losses = lora_in_one_launch.train_alone(tmp_path, algorithm="all_reduce", **options)["sites"]
     assert np.argmin(losses, axis=0)[:4].tolist() == [0, 1, 2, 3]

@@ -57,7 +57,7 @@ def test_a_comparison_is_marked_as_tuned_only_if_all_of_its_rows_are(
 def test_defaults_that_halving_has_dropped_win_if_they_end_better(
     tmp_path, monkeypatch, rmse, winner
 ):
-    name, rival = "recommend_all_reduce", "learning_rate=0.05"
+    name, rival = "recommend --algorithm all_reduce", "learning_rate=0.05"
 
     def finish(run, value):
         (tmp_path / run.name).mkdir()
@@ -66,7 +66,7 @@ def test_defaults_that_halving_has_dropped_win_if_they_end_better(
         return True
 
     def read(runs):
-        return sweep.read_all(str(CONFIGS / f"{name}.py"), [], runs, print)
+        return sweep.read_all(str(CONFIGS / "recommend.py"), [], runs, print)
 
     monkeypatch.setattr(tuning, "GRIDS", {name: "learning_rate=0.02,0.05"})
     monkeypatch.setattr(tuning, "CHOSEN", tmp_path / "tuning.json")

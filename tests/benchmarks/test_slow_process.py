@@ -28,6 +28,6 @@ def test_a_process_that_is_stopped_half_of_the_time_costs_steps(capfd):
 
 def test_every_benchmarked_method_is_an_experiment():
     for method in slow_process.METHODS:
-        made = slow_process.experiment(method=method, milliseconds=0.0)
+        made = slow_process.experiment(algorithm=method, milliseconds=0.0)
         assert made.task.stream.workers == made.workers
         assert len(made.task.stream.batch(0)) == 2

@@ -50,7 +50,7 @@ def sets(tmp_path_factory):
 
 
 # Two fields that compile fast; the others are in the slow lane.
-SHORT = ("credit_gossip", "recommend_gossip")
+SHORT = ("credit", "recommend")
 # These take minutes to compile. Speech is learned in `tests/tasks`.
 LARGE = ("vision_cifar10", "vision_imagenet", "vision_resnet_gossip", "speech")
 CONFIGS = {file.stem: file for file in sorted(runs.CONFIGS.glob("*.py"))}

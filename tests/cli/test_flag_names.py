@@ -9,7 +9,7 @@ from support.source_tree import ROOT
 from jaxdist.cli.main import COMMANDS, main
 from jaxdist.errors import Refused
 from jaxdist.run import experiment
-from jaxdist.run.config import command_line, flag_names
+from jaxdist.run.config import flag_names
 
 NAMES = {"day_first", "decimal", "missing", "personal", "seed", "workers", "learning_rate"}
 
@@ -83,11 +83,3 @@ def test_the_error_of_a_command_names_its_flag(capsys):
 def test_the_advice_for_a_straggler_says_what_is_simulated(capsys):
     assert main(["advise", "--model-bytes", "1e6", "--step-seconds", "1", "--slower", "3"]) == 0
     assert "run in lockstep on a simulated clock" in capsys.readouterr().out
-
-
-@pytest.mark.parametrize("flag", ["--method", "--algorithm"])
-def test_both_flags_of_the_algorithm_set_the_keyword_that_runs_record(flag):
-    def experiment(*, method: str = "gossip"): ...
-
-    called = command_line.read(experiment, [flag, "diloco"], program="train")
-    assert called.arguments == {"method": "diloco"}

@@ -27,7 +27,7 @@ def test_every_command_is_in_one_group(capsys):
 
 
 def test_groups_follow_a_config_that_a_user_has_edited(capsys):
-    def experiment(*, file: str, method: Literal["a", "b"] = "a", added: bool = False):
+    def experiment(*, file: str, algorithm: Literal["a", "b"] = "a", added: bool = False):
         """An experiment.
 
         Data options:
@@ -36,13 +36,13 @@ def test_groups_follow_a_config_that_a_user_has_edited(capsys):
           removed: no longer an option
 
         Algorithm options:
-          method: how to train
+          algorithm: how to train
         """
 
     with pytest.raises(SystemExit, match="0"):
         command_line.read(experiment, ["--help"], program="train")
     assert " ".join(capsys.readouterr().out.split()) == (
         "usage: train [OPTIONS] An experiment. Data options: --file STR the rows, in two lines (required) "
-        "Algorithm options: --algorithm {a,b} how to train (default: a) (also --method) "
+        "Algorithm options: --algorithm {a,b} how to train (default: a) "
         "Other options: --added, --no-added (default: False)"
     )

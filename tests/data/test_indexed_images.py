@@ -75,9 +75,3 @@ def test_a_stored_run_keeps_its_pixels_and_shares_no_cache_with_a_new_one(folder
         assert load(folder, ["bits"]) == {"bits": EXPECTED["bits"]}
     with data_versions.use_version(2):
         assert load(folder, ["palette"]) == {"palette": EXPECTED["palette"]}
-
-
-def test_the_indices_that_an_earlier_release_has_cached_are_not_used(folder):
-    (folder / jd.data.tfds.ARRAYS).mkdir()
-    np.savez(folder / jd.data.tfds.ARRAYS / "train.npz", bits=np.uint8([[[[0], [1]]]]))
-    assert load(folder) == EXPECTED

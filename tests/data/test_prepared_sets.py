@@ -164,23 +164,6 @@ def test_of_several_processes_one_decodes(mnist, tmp_path):
     assert len([*tmp_path.iterdir()]) == 1
 
 
-def test_arrays_that_a_release_has_cached_are_read(mnist):
-    """Also by the name `file`, which `np.savez` takes for itself."""
-    folder = mnist / "mnist" / "3.0.1" / data.tfds.ARRAYS
-    folder.mkdir(exist_ok=True)
-    labels = np.arange(3, dtype=np.int32)
-    np.savez(folder / "train%5B%3A3%5D.npz", **{"feature label": labels, "feature file": labels})
-    with pytest.warns(ResultWarning, match="earlier release"):
-        loaded = data.tfds.load("tfds:mnist", "train[:3]", data_dir=mnist)
-    assert {name: array.tolist() for name, array in loaded.items()} == {
-        "label": [0, 1, 2],
-        "file": [0, 1, 2],
-    }
-    (folder / "test%5B%3A3%5D.npz").write_bytes(b"PK broken")
-    with pytest.warns(ResultWarning, match="left out: name"):
-        assert data.tfds.load("tfds:mnist", "test[:3]", data_dir=mnist).keys() == {"image", "label"}
-
-
 def test_a_folder_that_was_copied_is_used_and_one_that_cannot_be_written_does_no_harm(tmp_path):
     made = []
 

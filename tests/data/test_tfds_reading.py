@@ -13,7 +13,7 @@ from stand_ins import object_stores, prepared_sets
 import jaxdist as jd
 from jaxdist.data.tfds_reading import progress
 from jaxdist.run.record import config_dependencies
-from jaxdist.storage import array_cache, paths
+from jaxdist.storage import paths
 from jaxdist.tasks.language_modeling import tfds_texts
 from jaxdist.utils import data_versions
 
@@ -170,15 +170,6 @@ def test_by_default_what_a_stream_cannot_batch_is_left_out_and_named(wines):
     batch = jd.data.Stream(columns, [np.arange(30)], batch_size=4, seed=0).batch(0)
     assert batch.keys() == {"image", "label", "measures", "number"}
     np.testing.assert_array_equal(batch["measures"]["is_red"], batch["number"] % 3 == 0)
-
-
-def test_a_split_that_a_release_has_cached_keeps_its_features(wines):
-    array_cache.load_or_create(wines / "jaxdist_arrays/train", lambda: {"number": np.arange(30)})
-    with pytest.warns(jd.ResultWarning, match="measures/acid"):
-        assert list(jd.data.tfds.load(NAME, "train")) == ["number"]
-    assert list(jd.data.tfds.load(NAME, "train", features=["measures/acid"])["measures"]) == [
-        "acid"
-    ]
 
 
 def test_a_run_of_an_earlier_release_gets_no_nested_features(wines):

@@ -116,7 +116,7 @@ def test_what_would_come_from_the_data_is_rejected(tmp_path):
 def train_two_sites(root, make_experiment, unit):
     def train_site(site):
         private = make_experiment(
-            job=site, jobs=2, min_sites=2, steps=4, epsilon=1, ledger=str(root / f"{site}.ledger")
+            site=site, sites=2, min_sites=2, steps=4, epsilon=1, ledger=str(root / f"{site}.ledger")
         )
         jd.train(private, root / str(site), verbose=False)
         return jd.load_model(root / str(site))
@@ -145,7 +145,7 @@ def test_two_sites_tune_lora_privately_and_export_the_statement(tmp_path):
             context=64,
             period=2,
             folder=str(tmp_path / "shared"),
-            job=job,
+            site=job,
             **options,
         )
 
@@ -167,10 +167,10 @@ def test_two_sites_train_a_last_layer_privately(tmp_path):
             pretrained=str(tmp_path / "base"),
             side=8,
             classes=CLASSES,
-            method="federated",
+            algorithm="federated",
             local_steps=2,
             shared_folder=str(tmp_path / "shared"),
-            job=job,
+            site=job,
             **options,
         )
 

@@ -62,7 +62,7 @@ def assert_same_model(*folders):
 
 def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(config, tmp_path):
     streaming = (*SHORT, "--delay", "7")
-    alone = runs.start("train", config, *streaming, "--jobs", "1", "--workdir", str(tmp_path / "alone"),
+    alone = runs.start("train", config, *streaming, "--sites", "1", "--workdir", str(tmp_path / "alone"),
                        "--folder", str(tmp_path / "joint"))  # fmt: skip
     assert runs.ended(alone)[0] == 0
     with object_stores.serving("s3") as environment:
@@ -71,13 +71,13 @@ def test_sites_with_other_devices_meet_in_a_bucket_and_one_is_killed(config, tmp
         environment |= {sealing.VARIABLE: sealing.new_key()}
 
         def second():
-            given = ("--job", "1", "--workdir", str(tmp_path / "1"))
+            given = ("--site", "1", "--workdir", str(tmp_path / "1"))
             return runs.start(
                 "train", config, *options, *given, JAX_NUM_CPU_DEVICES="4", **environment
             )
 
         first = runs.launch(
-            config, tmp_path / "0", *options, "--job", "0", restarts=3, **environment
+            config, tmp_path / "0", *options, "--site", "0", restarts=3, **environment
         )
         killed = second()
         runs.until(
@@ -102,7 +102,7 @@ def test_a_site_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_r
 
     def start(job, folder=None):
         folder = folder or tmp_path / str(job)
-        return runs.start("train", config, *options, "--job", str(job), "--workdir", str(folder))
+        return runs.start("train", config, *options, "--site", str(job), "--workdir", str(folder))
 
     waiting = start(0)
     runs.until(
@@ -173,8 +173,8 @@ def test_the_processes_of_a_site_end_a_timed_round_at_the_same_step(tmp_path):
         "--sparse",
     )
     jobs = [
-        runs.launch(CONFIG, tmp_path / "0", *options, "--job", "0"),
-        runs.start("train", CONFIG, *options, "--job", "1", "--workdir", str(tmp_path / "1")),
+        runs.launch(CONFIG, tmp_path / "0", *options, "--site", "0"),
+        runs.start("train", CONFIG, *options, "--site", "1", "--workdir", str(tmp_path / "1")),
     ]
     for process in jobs:
         code, _, err = runs.ended(process)

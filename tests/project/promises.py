@@ -41,7 +41,6 @@ PROMISES = {
         "adapter/test_contract.py",
         "test_a_run_is_resumed_loaded_and_exported",
     ),
-    "a released program runs": ("releases/test_programs.py", "test_a_program_runs_as_it_did"),
     "data parallelism costs what plain jit does": (
         "execution/test_global_batches.py",
         "test_a_step_has_the_arithmetic_and_the_traffic_of_plain_jit",

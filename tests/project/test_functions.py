@@ -84,9 +84,7 @@ def test_the_package_passes_every_check(check):
 )
 def test_the_example_code_passes_every_check(check):
     files = python_files("tests", "examples", "benchmarks", "configs")
-    # Programs of earlier releases keep their forms, whatever is written today.
-    today = {path: text for path, text in files.items() if not path.startswith("tests/releases/")}
-    report([wrong for path, text in today.items() for wrong in check(path, text)])
+    report([wrong for path, text in files.items() for wrong in check(path, text)])
 
 
 HERE = "jaxdist/communication/mixing/exact.py"

@@ -4,10 +4,10 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist import deprecated
+from jaxdist import other_names
 
 
-@pytest.mark.parametrize("name", [*deprecated.ELSEWHERE, "FedAvg", "Power_SGD"])
+@pytest.mark.parametrize("name", [*other_names.CALLS, "FedAvg", "Power_SGD"])
 def test_the_error_suggests_code_that_works(name):
     with pytest.raises(AttributeError, match=rf"there is no jd\.{name}; .* write jd\.") as error:
         getattr(jd, name)

@@ -73,6 +73,7 @@ def variables_in(source):
 def test_every_environment_variable_of_the_source_is_on_the_page(pages):
     used = {name for source in python_files("jaxdist").values() for name in variables_in(source)}
     assert {"JAXDIST_OFFLINE", "NPROC", "COLUMNS", "SLURM_PROCID"} <= used
+    used -= {protocol.TEST_FAULTS, protocol.FAULT_PLAN, protocol.TEST_VERSIONS}
     missing = sorted(name for name in used if f"`{name}`" not in pages["environment.md"])
     assert not missing, f"describe these in {environment.__file__}"
 

@@ -43,7 +43,7 @@ def linen():  # b35e487
     return norm.init(jax.random.key(0), X), norm.apply
 
 
-def train(name, folder, steps, say=print):
+def train(name, folder, steps, log=print):
     make = globals()[name]
     apply = make()[1]
     task = jd.tasks.Task(
@@ -54,7 +54,7 @@ def train(name, folder, steps, say=print):
     experiment = jd.Experiment(
         algorithm=jd.all_reduce(OPTIMIZER), task=task, steps=steps, workers=2, writers=()
     )
-    return jd.train(experiment, folder, say=say)
+    return jd.train(experiment, folder, log=log)
 
 
 if __name__ == "__main__":

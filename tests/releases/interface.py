@@ -1,8 +1,8 @@
-"""What a release offers: every public name with its arguments, every command with its options, every config.
+"""What jaxdist offers: every public name with its arguments, every command with its options, every config.
 
-    python tests/releases/interface.py COMMIT
+    python tests/releases/interface.py
 
-writes that of the installed jaxdist to `interface/COMMIT.json`, which later releases are held to.
+writes it to `interface.json`. Run it at a release, and after a removal that the changelog names.
 """
 
 import ast
@@ -13,14 +13,13 @@ import io
 import json
 import re
 import runpy
-import sys
 import types
 from pathlib import Path
 from typing import Any
 
 import jaxdist as jd
 
-STORED = Path(__file__).with_name("interface")
+STORED = Path(__file__).with_suffix(".json")
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -93,13 +92,12 @@ def interface() -> dict[str, Any]:
     }
 
 
-def write(offered: dict[str, Any], version: str) -> None:
+def write(offered: dict[str, Any]) -> None:
     """Stores an interface, a line for each name, so that a difference can be read."""
     text = json.dumps(offered, sort_keys=True, separators=(",", ":"))
     text = re.sub(r'(?<=[\]{}]),?(?="[\w./]+":)', lambda match: f"{match[0]}\n", text)
-    STORED.mkdir(exist_ok=True)
-    (STORED / f"{version}.json").write_text(f"{text}\n", "utf-8")
+    STORED.write_text(f"{text}\n", "utf-8")
 
 
 if __name__ == "__main__":
-    write(interface(), sys.argv[1])
+    write(interface())

@@ -1,4 +1,4 @@
-"""What a release offered is still there: names, arguments in their order, defaults, commands and configs."""
+"""All in `interface.json` is still there: names, arguments in their order, defaults, commands and configs."""
 
 import functools
 import inspect
@@ -11,19 +11,8 @@ from interface import STORED, interface, walk
 from reference import api
 
 import jaxdist as jd
-from jaxdist import deprecated
 
-# What can not be kept, and what is kept by a rule that no signature shows.
-EXCEPTIONS = {
-    "jd.Trainer": "only jd.execute makes one; what are methods now were functions in its fields",
-    "jd.worker.scope": "only jd.execute entered a scope; a module has this name now",
-    "jd.Algorithm": "deprecated.py tells a function as first argument from a name",
-    "jd.tasks.Task": "deprecated.py tells a metric as fourth argument from evaluations",
-    "jd.models.MLP": "deprecated.py tells a dtype as second argument from `residual`",
-    "jd.faults.happening": "it takes any number of faults now, and `now=` too",
-}
-RELEASES = {path.stem: json.loads(path.read_text("utf-8")) for path in STORED.glob("*.json")}
-RELEASED = pytest.mark.parametrize("release", RELEASES)
+RECORDED = json.loads(STORED.read_text("utf-8"))
 
 
 @functools.cache
@@ -42,11 +31,6 @@ def missing(path: str, then: list[Any]) -> list[str]:
     now = names[path] if path in names else walk(path, value, {}).get(path, [])
     if then and isinstance(then[0], str):  # the keys of a dict
         return [f"{path}[{key!r}] is gone" for key in then if key not in now]
-    if path in EXCEPTIONS or path.rpartition(".")[0] == "jd.Trainer":
-        return []
-    name = getattr(value, "__name__", "")
-    renamed, computed = (x.get(name, {}) for x in (deprecated.ARGUMENTS, deprecated.ATTRIBUTES))
-    then = [[renamed.get(x[0], x[0]), *x[1:]] for x in then if x[0] not in computed]
     return [f"{path}{x}" for x in changed(then, without_new_fields(value, then, now))]
 
 
@@ -78,20 +62,17 @@ def changed(then: list[Any], now: list[Any]) -> list[str]:
     return wrong + [f" needs the new argument {name}" for name in needed]
 
 
-@RELEASED
-@pytest.mark.filterwarnings("ignore:.* is deprecated; write:DeprecationWarning")
-def test_names_take_the_arguments_of_a_release(release):
-    names = RELEASES[release]["names"]
+def test_names_take_their_recorded_arguments():
+    names = RECORDED["names"]
     assert len(names) > 350
     wrong = [complaint for path, then in names.items() for complaint in missing(path, then)]
     assert not wrong, "\n".join(wrong)
 
 
-@RELEASED
 @pytest.mark.parametrize("kind", ["commands", "configs"])
-def test_commands_and_configs_have_the_options_of_a_release(release, kind):
+def test_commands_and_configs_have_their_recorded_options(kind):
     now = offered()[kind]
-    lost = {x: {*then} - {*now.get(x, ())} for x, then in RELEASES[release][kind].items()}
+    lost = {x: {*then} - {*now.get(x, ())} for x, then in RECORDED[kind].items()}
     assert not any(lost.values()), lost
     assert lost.keys() <= now.keys()
 
@@ -158,10 +139,3 @@ def test_a_helper_is_not_recorded():
     module.listed.__module__ = module.__name__
     module.__all__ = ["listed"]
     assert walk("jd.example", module, {}) == {"jd.example.listed": []}
-
-
-def test_a_helper_that_a_release_has_recorded_is_still_checked():
-    then = RELEASES["ad8c5b3"]["names"]["jd.privacy.shortened"]
-    assert "jd.privacy.shortened" not in walk("jd.privacy", jd.privacy, {})
-    assert missing("jd.privacy.shortened", then) == []
-    assert missing("jd.privacy.shortened", [*then, A]) != []

@@ -6,6 +6,7 @@ import sys
 import pytest
 import runs
 
+from jaxdist.errors import Refused
 from jaxdist.run.config import config_module
 
 # A batch goes through functions of the config and of a module beside it, in a process that the config starts.
@@ -128,13 +129,20 @@ def test_every_reading_of_a_config_is_a_module_that_can_be_imported(beside):
         assert importlib.import_module(made.f.__module__).f is made.f
 
 
-@pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252", "latin-1", "cp1251"]
-)
-def test_a_config_is_read_in_the_encoding_of_its_editor(tmp_path, encoding):
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1251"])
+def test_a_config_is_decoded_as_python_decodes_it(tmp_path, encoding):
     text = {"cp1251": "# coding: cp1251\r\nNAME = 'шаг'\r\n"}.get(
         encoding, "NAME = 'pas à pas'\r\n"
     )
     config = tmp_path / "c.py"
     config.write_bytes(text.encode(encoding))
     assert repr(config_module.load(config).NAME) in text
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "cp1252"])
+@pytest.mark.parametrize("line", [1, 5])
+def test_a_config_that_python_cannot_decode_is_rejected(tmp_path, encoding, line):
+    config = tmp_path / "c.py"
+    config.write_text("\n" * (line - 1) + "NAME = 'pas à pas'\n", encoding)
+    with pytest.raises(Refused, match=r"cannot decode .*c\.py .*: save it as UTF-8"):
+        config_module.load(config)

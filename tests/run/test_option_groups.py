@@ -49,15 +49,13 @@ def test_an_unknown_keyword_is_a_type_error():
         experiment(qorum=2)
 
 
-@pytest.mark.parametrize("options", [{"quorum": 1}, {"job": 1}, {"jobs": 2}, {"bucket": "b"}])
+@pytest.mark.parametrize(
+    "options",
+    [{"quorum": 1}, {"site": 1}, {"sites": 2}, {"deadline_seconds": 1.0}, {"bucket": "b"}],
+)
 def test_a_part_of_the_options_of_a_site_is_rejected(options):
     with pytest.raises(jd.Refused, match="write --site 0 --sites 2 --bucket"):
         experiment(**options)
-
-
-def test_a_deadline_without_sites_still_works_and_warns():
-    with pytest.warns(UserWarning, match="--deadline-seconds is for sites"):
-        assert experiment(deadline_seconds=1.0)[1] is None
 
 
 def test_an_empty_list_from_a_record_is_the_default():
@@ -86,7 +84,7 @@ def test_a_default_folder_does_not_make_a_site():
         folder: str | None = "shared"
 
     assert WithFolder().make_joint() is None
-    assert WithFolder(jobs=2).make_joint() == jd.Joint("shared", site=0, sites=2)
+    assert WithFolder(sites=2).make_joint() == jd.Joint("shared", site=0, sites=2)
 
 
 class Undecorated(jd.options.Privacy):
@@ -123,10 +121,7 @@ def test_a_field_that_a_derived_site_adds_needs_no_sites():
     assert NamedSite(name="north").make_joint() is None
 
 
-def test_the_name_of_a_flag_and_an_optional_group_get_their_fix():
-    with pytest.raises(jd.Refused, match="write jobs="):
-        experiment(sites=2)
-
+def test_an_optional_group_is_rejected():
     def function(*, site: jd.options.Site | None): ...
 
     with pytest.raises(jd.Refused, match="expected only its class"):

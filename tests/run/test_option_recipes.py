@@ -14,20 +14,20 @@ SOURCE = """
 import optax
 import jaxdist as jd
 
-SLOW_LINK = {"method": "diloco", "period": 5, "outer_rate": 0.9, "nesterov": True}
+SLOW_LINK = {"algorithm": "diloco", "period": 5, "outer_rate": 0.9, "nesterov": True}
 CALLS = []
 
 @jd.options.flatten(recipes={"slow_link": SLOW_LINK})
 def experiment(
-    *, recipe: str | None = None, method: str = "all_reduce", nesterov: bool = False,
+    *, recipe: str | None = None, algorithm: str = "all_reduce", nesterov: bool = False,
     diloco: jd.options.DiLoCo, schedule: jd.options.Schedule,
 ):
-    CALLS.append((method, diloco.period, diloco.outer_rate, nesterov))
-    diloco.check(method)
+    CALLS.append((algorithm, diloco.period, diloco.outer_rate, nesterov))
+    diloco.check(algorithm)
     inner = optax.sgd(0.1, momentum=0.5, nesterov=nesterov)
-    algorithm = diloco.make_diloco(inner) if method == "diloco" else jd.all_reduce(inner)
+    made = diloco.make_diloco(inner) if algorithm == "diloco" else jd.all_reduce(inner)
     task = jd.tasks.digits(2)
-    return jd.Experiment(algorithm=algorithm, task=task, workers=2, steps=schedule.count_steps(task))
+    return jd.Experiment(algorithm=made, task=task, workers=2, steps=schedule.count_steps(task))
 
 experiment.calls = CALLS
 """
@@ -47,14 +47,14 @@ def path(tmp_path):
         ({"recipe": "slow_link"}, ("diloco", 5, 0.9, True)),
         # The user's values are the config's own defaults, and still override the recipe.
         ({"outer_rate": 0.7, "recipe": "slow_link", "nesterov": False}, ("diloco", 5, 0.7, False)),
-        ({"recipe": "slow_link", "method": "all_reduce"}, ("all_reduce", 5, 0.9, True)),
+        ({"recipe": "slow_link", "algorithm": "all_reduce"}, ("all_reduce", 5, 0.9, True)),
     ],
 )
 def test_what_the_user_writes_overrides_the_recipe(path, keywords, expected):
     config = config_file.read(str(path), recipes.format_flags(keywords).split())
     config.function(**keywords)
     assert config.function.calls == [expected, expected]
-    names = ("method", "period", "outer_rate", "nesterov")
+    names = ("algorithm", "period", "outer_rate", "nesterov")
     assert tuple(config.keywords[name] for name in names) == expected
 
 
@@ -102,8 +102,6 @@ def test_unknown_names_are_rejected(path):
 
     def function(*, recipe=None, site: jd.options.Site): ...
 
-    with pytest.raises(jd.Refused, match="write its keyword, 'jobs'"):
-        jd.options.flatten(function, recipes={"many": {"sites": 9}})
     with pytest.raises(jd.Refused, match=r"expected one of \['gather'"):
         jd.options.flatten(function, recipes={"many": {"route": "exchnage"}})
     with pytest.raises(jd.Refused, match="add the keyword recipe"):

@@ -19,7 +19,7 @@ class Sgd:
 """
 PARAMETERS = (
     "*, sgd: Sgd = Sgd(), files: tuple[str, ...] = (), shuffled: bool = False, "
-    "day_first: bool | None = None, method: str = 'a', "
+    "day_first: bool | None = None, algorithm: str = 'a', "
 )
 OPTIONS = """
 steps = 1e2
@@ -60,9 +60,9 @@ def test_a_file_equals_its_flags_and_is_not_needed_afterwards(encoding):
 
 
 def test_a_flag_replaces_an_entry_in_any_spelling():
-    flags = "--files c --no-shuffled --method c --sgd.nesterov --no-spread-examples"
+    flags = "--files c --no-shuffled --algorithm c --sgd.nesterov --no-spread-examples"
     keywords = read(OPTIONS, *flags.split()).keywords
-    assert (keywords["files"], keywords["method"]) == (["c"], "c")
+    assert (keywords["files"], keywords["algorithm"]) == (["c"], "c")
     assert keywords["shuffled"] is keywords["spread_examples"] is False
     assert keywords["sgd"] == {"momentum": 0.5, "nesterov": True}
     assert read('files = "a"').keywords["files"] == ["a"]
@@ -102,7 +102,7 @@ def test_a_config_keeps_its_own_option_of_that_name():
 )
 def test_a_text_that_looks_like_a_flag_is_a_value(files):
     config = read(f"files = {files}\nalgorithm = '--'")
-    assert (config.keywords["files"], config.keywords["method"]) == (files, "--")
+    assert (config.keywords["files"], config.keywords["algorithm"]) == (files, "--")
     assert config.keywords == config_file.read("mine.py", config.arguments).keywords
 
 

@@ -4,7 +4,6 @@ import dataclasses
 
 import pytest
 
-import jaxdist as jd
 from jaxdist.run.config import command_line
 from jaxdist.run.sweeps import sweep
 
@@ -35,20 +34,10 @@ def experiment(
         ("--data.test-files a --data.test_files b", "data", Data(("a", "b"))),
         ("--size 2 2 --size 3 3", "size", (3, 3)),
         ("--method gossip --method diloco", "method", "diloco"),
-        ("--method gossip --algorithm=gossip", "method", "gossip"),
     ],
 )
 def test_only_lists_add_up(words, name, value):
     assert command_line.read(experiment, words.split(), program="train").arguments[name] == value
-
-
-def test_two_names_of_an_option_may_not_disagree():
-    with pytest.raises(
-        jd.Refused, match="--method gossip and --algorithm diloco: these are two names"
-    ):
-        command_line.read(
-            experiment, ["--method", "gossip", "--algorithm", "diloco"], program="train"
-        )
 
 
 def test_the_value_of_a_sweep_replaces_a_common_list(tmp_path):

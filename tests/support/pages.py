@@ -69,7 +69,7 @@ def printed(folder: Path, *command: str) -> str:
     environment = {
         "PATH": f"{programs}:{os.environ['PATH']}",
         "PYTHONPATH": str(ROOT),
-        "PYTHONWARNINGS": "error::DeprecationWarning:__main__",  # a page shows no old names
+        "PYTHONWARNINGS": "error::DeprecationWarning:__main__",  # a page shows no deprecated call
         "JAX_PLATFORMS": "cpu",
         "XLA_FLAGS": QUICK,
         "OPENBLAS_NUM_THREADS": "1",

@@ -209,8 +209,7 @@ def entry(path: str, value: Any, *, overview: str = "") -> str:
     for method in node.body if isinstance(node, ast.ClassDef) else ():
         if not isinstance(method, ast.FunctionDef) or method.name.startswith("_"):
             continue
-        if (text := ast.get_docstring(method) or "").startswith("Deprecated"):
-            continue
+        text = ast.get_docstring(method) or ""
         is_property = any("property" in ast.unparse(x) for x in method.decorator_list)
         signature = "" if is_property else _signature(method.name, method, value)
         parts += [f"### {node.name}.{method.name}", signature, markdown(text)]

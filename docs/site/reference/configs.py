@@ -9,8 +9,6 @@ from typing import Literal, get_args, get_origin
 import signatures
 from docstrings import prose, summary, table
 
-from jaxdist.run.config.command_line import aliases
-
 
 def page(folder: Path) -> str:
     """The text of configs.md, for the configs in a folder."""
@@ -41,8 +39,7 @@ def options(path: Path) -> str:
     """The options of a config with their defaults and choices."""
     function = runpy.run_path(str(path))["experiment"]
     parameters = inspect.signature(function, eval_str=True).parameters
-    names = aliases(parameters)
-    return ", ".join(_format_option(names.get(name, name), x) for name, x in parameters.items())
+    return ", ".join(_format_option(name, x) for name, x in parameters.items())
 
 
 def _format_option(name: str, parameter: inspect.Parameter) -> str:

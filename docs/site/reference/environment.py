@@ -2,7 +2,6 @@
 
 from docstrings import table
 
-from jaxdist import deprecated
 from jaxdist.processes.coordinator import START_SECONDS
 from jaxdist.processes.lifecycle.watchdog import STALL_SECONDS
 
@@ -109,14 +108,6 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_LOG_DIR JAXDIST_ON_EVENT": "The values of `--log-dir` and `--on-event`.",
         "TPU_SKIP_MDS_QUERY TPU_ACCELERATOR_TYPE TPU_WORKER_HOSTNAMES TPU_WORKER_ID "
         "ALLOW_MULTIPLE_LIBTPU_LOAD": "Let libtpu compile for a TPU that is not attached (`--target`).",
-    },
-    "For tests": {
-        "JAXDIST_TEST_FAULTS": "`1` enables the next two variables.",
-        "JAXDIST_FAULT_PLAN": "Faults to inject into the processes of a run.",
-        "JAXDIST_TEST_VERSIONS": "Package versions that a process pretends to have, as JSON.",
-    },
-    "Deprecated": {
-        old: f"The earlier name of `{new}`." for old, new in deprecated.VARIABLES.items()
     },
 }
 

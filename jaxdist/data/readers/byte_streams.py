@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist import limits
-from jaxdist.data.readers.encodings import readings
+from jaxdist.data.readers.encodings import make_refusal
 from jaxdist.errors import Refused
 from jaxdist.storage.text_files import marked_encoding
 
@@ -188,7 +188,7 @@ def decoded(
 
 
 def _in_another_encoding(file: Path, error: UnicodeError, encoding: str, line: int) -> Refused:
-    """Names the first line that is not in UTF-8, and how it reads in the likely code pages."""
+    """Names the first line that is not in UTF-8."""
     if encoding != "utf-8" or not isinstance(error, UnicodeDecodeError):
         return Refused(f"{file} is not valid {encoding} in or after line {line}: save it as UTF-8")
     line += error.object.count(b"\n", 0, error.start)
@@ -200,4 +200,4 @@ def _in_another_encoding(file: Path, error: UnicodeError, encoding: str, line: i
             f"{file} has invalid characters, the first one in line {line}: write encoding='utf-8' to "
             "replace them"
         )
-    return Refused(f"{file}, line {line} is not in UTF-8; write {readings(near.splitlines()[0])}")
+    return make_refusal(str(file), line)

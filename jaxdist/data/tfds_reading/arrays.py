@@ -1,22 +1,18 @@
 """Caches the numeric features of a split, so that later starts do not even import TFDS."""
 
 import json
-import zipfile
 from collections.abc import Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import quote
 
 import numpy as np
 
 from jaxdist.data.tfds_reading.folder import PIXEL_FAULT, Folder, make_key
-from jaxdist.storage import array_cache, paths
+from jaxdist.storage import array_cache
 from jaxdist.storage.array_cache import Arrays
 from jaxdist.utils import data_versions
 from jaxdist.utils.result_warnings import ignore_warnings
 
-RELEASED_CACHE = "jaxdist_arrays"  # where releases up to 0.4 wrote, in the folder of the data set
 SUMMARY = "/summary"  # no feature has this name
 HIDDEN_LABEL = -1
 
@@ -87,21 +83,12 @@ def _decode(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
 
     source = description.open_source(folder, split)
     leaves = columns.select_leaves(source, names, folder=folder)
-    # Those releases loaded no nested features, and their runs resume only with the same batches.
-    arrays = {} if names else _read_released_cache(folder.path, split)
     with data_versions.record_corrections() as corrections:
-        if arrays:
-            columns.decode_first_images(source, leaves)
-        if arrays and not corrections:
-            reason = "not loaded by the earlier release that cached this split"
-            left_out = {leaf.name: reason for leaf in leaves if leaf.name not in arrays}
-        else:
-            arrays, left_out = columns.decode_dense(source, leaves, folder=folder)
+        arrays, left_out = columns.decode_dense(source, leaves, folder=folder)
 
     labels = [leaf.name for leaf in leaves if leaf.is_label and leaf.name in arrays]
     hidden_labels = {name: int(np.sum(arrays[name] == HIDDEN_LABEL)) for name in labels}
     nesting = {leaf.name: leaf.keys for leaf in leaves}
-    nesting |= {name: [name] for name in arrays if name not in nesting}
     summary: dict[str, Any] = {
         "left_out": left_out,
         "hidden_labels": hidden_labels,
@@ -110,15 +97,3 @@ def _decode(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
     if corrections:
         summary["is_corrected"] = True
     return {**arrays, SUMMARY: np.frombuffer(json.dumps(summary).encode(), np.uint8)}
-
-
-def _read_released_cache(path: Path, split: Any) -> Arrays:
-    """Reads the arrays that an earlier release has cached; empty if there are none, or they are damaged."""
-    if paths.is_remote(path) or not isinstance(split, str):
-        return {}
-    cache = path / RELEASED_CACHE / quote(split, safe="")
-    try:
-        with np.load(f"{cache}.npz", allow_pickle=False) as arrays:
-            return {name.removeprefix("feature "): arrays[name] for name in arrays}
-    except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
-        return array_cache.read(cache)

@@ -110,17 +110,6 @@ def decode_objects(source: Any, leaves: Sequence[Leaf], *, folder: Folder) -> Ar
     return arrays
 
 
-def decode_first_images(source: Any, leaves: Sequence[Leaf]) -> None:
-    """Decodes the images of the first examples, so that `record_corrections` tells of their kind."""
-    images = [leaf for leaf in leaves if leaf.is_image]
-    if not images:
-        return
-    with contextlib.suppress(*DECODING_ERRORS):
-        for fields in features.read_fields(source, range(min(len(source), ROWS_AT_ONCE))):
-            for leaf in images:
-                features.decode(leaf, fields)
-
-
 def _append_feature(writer: ColumnWriter, leaf: Leaf, fields: Fields) -> str | None:
     try:
         value = features.decode(leaf, fields)

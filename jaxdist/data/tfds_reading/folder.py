@@ -129,23 +129,12 @@ def make_key(*values: Any) -> str:
 def _find_cache(path: Path, versions: Mapping[str, FileVersion]) -> Path:
     """The cache of the files that are read. A README or a checksum file beside them does not change it."""
 
-    def name_cache(names: Iterable[str]) -> Path:
-        key = make_key(str(path), {name: versions[name].listed for name in names}, FORMAT)
-        return home.cache_or_temporary_folder() / "tfds" / f"{path.parent.name}-{key}"
-
     shards = [name for name in versions if SHARD_NAME.search(name)]
     # A data set may have its own pattern for the names of its shards.
     names = [*(shards or versions), *filter(_is_metadata, versions)]
-    cache = name_cache(name for name in names if not SIDE_FILE.match(name))
-
-    # Up to release 0.6.0, every file of the folder was part of the key.
-    earlier_cache = name_cache(versions)
-    if not os.path.lexists(cache) and earlier_cache.is_dir():
-        # Another process may be first, or the cache is read-only.
-        with contextlib.suppress(OSError):
-            cache.symlink_to(earlier_cache.name)
-        return earlier_cache
-    return cache.with_name(cache.readlink().name) if cache.is_symlink() else cache
+    listed = {name: versions[name].listed for name in names if not SIDE_FILE.match(name)}
+    key = make_key(str(path), listed, FORMAT)
+    return home.cache_or_temporary_folder() / "tfds" / f"{path.parent.name}-{key}"
 
 
 def _is_metadata(name: str) -> bool:

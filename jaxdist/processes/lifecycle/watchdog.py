@@ -20,7 +20,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
-from jaxdist import deprecated
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import exits, fault_injection, goodput, heartbeats, protocol, rates
 from jaxdist.processes.lifecycle.heartbeats import ProcessStatus
@@ -72,7 +71,7 @@ def stall_timeout_seconds() -> float:
       Refused: the environment variable is not a positive number.
     """
     name = protocol.STALL_TIMEOUT
-    text = deprecated.variable(name, str(STALL_SECONDS))
+    text = os.environ.get(name, str(STALL_SECONDS))
     try:
         seconds = float(text)
     except ValueError:

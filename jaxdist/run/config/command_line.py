@@ -21,8 +21,6 @@ from jaxdist.run.config.repeated_flags import ESCAPE, merge_flags, split_flags
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
 NO_DEFAULT = tyro.conf.arg(help_behavior_hint="")
-# The flags of these keywords have a second name. Records of runs keep the name of the keyword.
-ALIASES = {"job": "site", "jobs": "sites"}, {"method": "algorithm"}
 TYPES = ConstructorRegistry()
 
 
@@ -96,7 +94,6 @@ def read(
     words: Sequence[str],
     *,
     program: str,
-    is_recorded: bool = False,
     recipe: Mapping[str, Any] | None = None,
 ) -> inspect.BoundArguments:
     """Parses a command line into the arguments of a function, without calling it.
@@ -105,7 +102,6 @@ def read(
       function: every parameter has a type; those before a `/` are positional, all others options.
       words: the command line without the program.
       program: the program's name, for messages.
-      is_recorded: whether the words are those of a stored run, in which two names of an option may disagree.
       recipe: other defaults, which `--help` shows.
 
     Raises:
@@ -120,11 +116,10 @@ def read(
       ...
     jaxdist.Refused: Unrecognized options: --sise, 4; Perhaps you meant: --size INT (default: 8); ...
     """
-    second_names = {} if is_recorded else aliases(inspect.signature(function).parameters)
     if HELP.intersection(words) and grouped_help.read_groups(function):
-        print(grouped_help.format_options(function, program, second_names, recipe or {}))
+        print(grouped_help.format_options(function, program, recipe or {}))
         raise SystemExit(0)
-    words = merge_flags(function, words, second_names)
+    words = merge_flags(function, words)
     with _refused_in_one_line(words, program):
         return tyro.cli(_binding(function), args=words, prog=program, config=SHOWN, registry=TYPES)
 
@@ -161,7 +156,7 @@ def read_with_config(
     <BoundArguments (config='a.py', workdir='b', arguments=['--resident', '--steps', '9'])>
     """
     # The config is bound already: tyro would take an unknown option that precedes the config for it.
-    words = merge_flags(function, words, {})
+    words = merge_flags(function, words)
     options = functools.partial(_binding(function), "")
     with _refused_in_one_line(words, program):
         bound, unknown = tyro.cli(
@@ -196,16 +191,6 @@ def refuse_command(commands: Collection[str], word: str, *, program: str) -> NoR
     raise Refused(f"{word!r} is not a command; {program} --help shows all options")
 
 
-def aliases(keywords: Collection[str]) -> dict[str, str]:
-    """The second names of the flags of a function, unless it has keywords with these names.
-
-    >>> aliases(["method", "jobs"]), aliases(["method", "algorithm"])
-    ({'method': 'algorithm'}, {})
-    """
-    groups = (x for x in ALIASES if {*keywords} & {*x, *x.values()} == x.keys())
-    return {old: new for group in groups for old, new in group.items()}
-
-
 def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArguments]:
     """A function with the same signature that returns its arguments.
 
@@ -220,9 +205,6 @@ def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArgumen
     marks = {
         name: NO_DEFAULT for name in signature.parameters if _is_unset(function, signature, name)
     }
-    for old, new in aliases(signature.parameters).items():
-        hint = "" if old in marks else None
-        marks[old] = tyro.conf.arg(name=new, aliases=[f"--{old}"], help_behavior_hint=hint)
     if marks:
         hints = get_type_hints(function, include_extras=True)
         hints |= {name: Annotated[hints[name], x] for name, x in marks.items() if name in hints}

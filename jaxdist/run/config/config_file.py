@@ -12,9 +12,17 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import Refused
 from jaxdist.run import site_experiment
-from jaxdist.run.config import command_line, flag_names, operational, options_file, recipes
+from jaxdist.run.config import (
+    command_line,
+    flag_names,
+    operational,
+    options_file,
+    recipes,
+    recorded_options,
+)
 from jaxdist.run.config.config_module import load, source_of
 from jaxdist.run.config.repeated_flags import split_flags
+from jaxdist.run.config.upgrade_hint import point_to_changelog
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
     config_dependencies,
@@ -110,6 +118,7 @@ def read(
     arguments: Sequence[str] = (),
     *,
     keywords: Mapping[str, Any] | None = None,
+    recorded_path: str = "",
     data_version: int | None = None,
 ) -> Config:
     """Runs a config file and calls its function `experiment`.
@@ -118,12 +127,12 @@ def read(
       path: a Python file that defines `experiment(*, ...) -> Experiment` with typed keywords.
       arguments: command-line options for these keywords, and operational ones: `["--workers", "16"]`.
       keywords: values from the record of a run, which take precedence over `arguments`.
+      recorded_path: the config that this record names.
       data_version: the result of `read_data_version` for the run's folder.
 
     Raises:
-      Refused: the file or its function does not exist, a keyword is unknown or has the wrong type, a keyword
-        named ...learning_rate is not positive, one named ...momentum is outside [0, 1), or the config itself
-        raises `Refused`.
+      Refused: the file or its function does not exist, a keyword is unknown or has the wrong type, or the
+        config itself raises `Refused`.
     """
     file = home.expand_home(path)
     if not file.is_file():
@@ -149,11 +158,14 @@ def read(
                 f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
             )
         parameters = inspect.signature(build).parameters
-        expansion = options_file.Expansion(arguments)
         if keywords is None:
             opened_before = len(opened)
             expansion = options_file.expand(build, arguments)
             del opened[opened_before:]  # The record gets these options, and no checksum of a key.
+        else:
+            recorded = recorded_options.Options(keywords, arguments)
+            keywords, words = recorded_options.convert(recorded, build, config_path=recorded_path)
+            expansion = options_file.Expansion(words)
         arguments = _fill_in_secrets(expansion.words)
         with options_file.naming_entry(expansion, partial(check_options, build, path)):
             called = _parse_options(build, path, arguments, keywords)
@@ -225,7 +237,7 @@ def _parse_options(
         raise SystemExit(0)
 
     words, options = operational.read_flags(build, arguments, program=program)
-    bound = command_line.read(build, words, program=program, is_recorded=keywords is not None)
+    bound = command_line.read(build, words, program=program)
     called = recipes.apply_recipe(build, bound.arguments, words) | options
     return called if keywords is None else _as_recorded(called, keywords)
 
@@ -272,9 +284,14 @@ def read_recorded(
         )
     if config is None:
         _check_signed_by_user(folder, record)
-    made = read(
-        path, get_arguments(record), keywords=keywords, data_version=read_data_version(folder)
-    )
+    with point_to_changelog(folder):
+        made = read(
+            path,
+            get_arguments(record),
+            keywords=keywords,
+            recorded_path=record["config"],
+            data_version=read_data_version(folder),
+        )
     made = with_inputs_of(made, folder)
     now = {
         "source": made.source,
@@ -334,8 +351,11 @@ def _check_signed_by_user(folder: Path, record: dict[str, Any]) -> None:
         )
     try:
         text = source_of(Path(path))
-    except (OSError, ValueError, SyntaxError):
-        raise Refused(f"the config of {folder}, {path}, is missing: write --config FILE") from None
+    except OSError:
+        with point_to_changelog(folder):
+            raise Refused(
+                f"the config of {folder}, {path}, is missing: write --config FILE"
+            ) from None
     if not config_diff.is_same_source(record["source"], text):
         raise Refused(
             f"{path} has changed since {folder} was created "

@@ -13,13 +13,12 @@ import sys
 from collections.abc import Iterator, Sequence
 from importlib.abc import SourceLoader
 from importlib.machinery import ModuleSpec
-from importlib.util import module_from_spec, spec_from_file_location
+from importlib.util import decode_source, module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
-from jaxdist.storage import text_files
+from jaxdist.errors import Refused
 
 PREFIX, SUFFIX = "config:", ".py"
 _loads = itertools.count(1)
@@ -42,8 +41,11 @@ def load(file: Path) -> ModuleType:
 
 
 def source_of(file: Path) -> str:
-    """Reads Python source in the encoding that it declares, or that an editor has saved it in."""
-    return text_files.as_program(file.read_bytes())
+    """Reads Python source as Python decodes it."""
+    try:
+        return decode_source(file.read_bytes())
+    except (SyntaxError, UnicodeDecodeError) as error:
+        raise Refused(f"Python cannot decode {file} ({error}): save it as UTF-8") from None
 
 
 @contextlib.contextmanager
@@ -99,10 +101,6 @@ class Configs(SourceLoader):
     def get_data(self, path: str) -> bytes:
         """The content of a file."""
         return Path(path).read_bytes()
-
-    def source_to_code(self, data: Any, path: Any = "<string>") -> Any:
-        """Compiles a config, in whatever encoding it is."""
-        return super().source_to_code(text_files.as_program(data), path)
 
     def exec_module(self, module: ModuleType) -> None:
         """Runs a config."""

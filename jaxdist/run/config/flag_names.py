@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.repeated_flags import looks_like_flag
 
 _STRING = r"'(?:[^'\\]|\\.)*'" + r'|"(?:[^"\\]|\\.)*"'
@@ -34,8 +33,7 @@ def of(function: Callable[..., Any], more: Collection[str] = ()) -> Iterator[Non
         listed = inspect.signature(function).parameters.values()
         options = [x for x in listed if x.kind is not x.POSITIONAL_ONLY]
         switches = {x.name for x in options if x.annotation in (bool, "bool")}
-        names = {x.name for x in options}
-        names |= {*aliases(names).values(), *more}
+        names = {x.name for x in options} | {*more}
         error.args = (as_flags(str(error), names, switches=switches),)
         raise
 

@@ -53,20 +53,18 @@ def read_groups(function: Callable[..., Any]) -> Groups:
 def format_options(
     function: Callable[..., Any],
     program: str,
-    aliases: Mapping[str, str],
     recipe: Mapping[str, Any],
 ) -> str:
-    """The help of a function with groups; `aliases` has today's names of some of its parameters.
+    """The help of a function with groups.
 
     The values of the `recipe` are shown in place of the defaults.
     """
-    groups = describe_options(function, aliases, recipe)
+    groups = describe_options(function, recipe)
     return format_groups(f"{program} [OPTIONS]", read_summary(function), groups)
 
 
 def describe_options(
     function: Callable[..., Any],
-    aliases: Mapping[str, str],
     recipe: Mapping[str, Any],
     *,
     without: Collection[str] = (),
@@ -85,13 +83,10 @@ def describe_options(
             if name in recipe:
                 default = recipe[name]
                 description = text.partition(" (default: ")[0]
-            flag = aliases.get(name, name).replace("_", "-")
+            flag = name.replace("_", "-")
             hint = hints.get(name, type(default))
             usage = f"--{flag}, --no-{flag}" if hint is bool else f"--{flag} {_format_type(hint)}"
-            earlier_name = f"(also --{name})" if name in aliases else ""
-            groups[title][usage] = " ".join(
-                filter(None, [description, _format_default(default), earlier_name])
-            )
+            groups[title][usage] = " ".join(filter(None, [description, _format_default(default)]))
     return groups
 
 

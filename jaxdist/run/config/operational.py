@@ -145,7 +145,7 @@ def apply_options(
 def format_help(function: Callable[..., Any]) -> str:
     """The help of the operational options that a config's function does not have itself."""
     parameters = inspect.signature(function).parameters
-    groups = grouped_help.describe_options(declare_options, {}, {}, without=parameters)
+    groups = grouped_help.describe_options(declare_options, {}, without=parameters)
     return grouped_help.format_columns(groups)
 
 

@@ -140,7 +140,7 @@ def _replace_members(
             f"{file} has members, and the config lacks the options signing_key_file and members_file: give "
             "it the group jd.options.Site"
         )
-    for name in entries.keys() & {"site", "sites", "job", "jobs", "members_file"}:
+    for name in entries.keys() & {"site", "sites", "members_file"}:
         raise Refused(f"{file} has {name}, which follows from its members: remove it")
 
     key_file = entries.get("signing_key_file") or os.environ.get(key_files.KEY_VARIABLE)
@@ -234,7 +234,7 @@ def _identify_option(flag: Flag, parameters: Collection[str]) -> str:
     name = flag.name
     if name not in parameters and not flag.values:
         name = re.sub(r"(^|\.)no_(\w+)$", r"\1\2", name)
-    return command_line.aliases(parameters).get(name, name)
+    return name
 
 
 def _agree(first: Flag, second: Flag) -> bool:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jaxdist.errors import Refused
-from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.repeated_flags import split_flags
 
 Recipes = Mapping[str, Mapping[str, Any]]
@@ -67,12 +66,12 @@ def omit_defaults(
 def format_flags(recipe: Mapping[str, Any]) -> str:
     """A recipe as a command line.
 
-    >>> format_flags({"method": "diloco", "hidden": (8, 4), "remat": True, "wait_for_restart": False})
+    >>> format_flags({"algorithm": "diloco", "hidden": (8, 4), "remat": True, "wait_for_restart": False})
     '--algorithm diloco --hidden 8 4 --remat --no-wait-for-restart'
     """
     words = []
     for name, value in recipe.items():
-        flag = aliases(recipe).get(name, name).replace("_", "-")
+        flag = name.replace("_", "-")
         if isinstance(value, bool):
             words.append(f"--{flag}" if value else f"--no-{flag}")
         else:
@@ -83,5 +82,4 @@ def format_flags(recipe: Mapping[str, Any]) -> str:
 
 def _list_typed_options(options: Mapping[str, Any], words: Sequence[str]) -> set[str]:
     flags = {flag.name for flag in split_flags(words)}
-    second_names = aliases(options)
-    return {name for name in options if flags & {name, f"no_{name}", second_names.get(name)}}
+    return {name for name in options if flags & {name, f"no_{name}"}}

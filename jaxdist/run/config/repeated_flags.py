@@ -2,13 +2,11 @@
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import UnionType
 from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
 
 import tyro
-
-from jaxdist.errors import Refused
 
 # The parser gets this before an item of a list that it would take for a flag. No command line can hold it.
 ESCAPE = "\0"
@@ -53,27 +51,14 @@ def looks_like_flag(word: str) -> bool:
     return re.match(r"-[^\d.]", word) is not None and word != "-inf"
 
 
-def merge_flags(
-    function: Callable[..., Any], words: Sequence[str], aliases: Mapping[str, str]
-) -> list[str]:
-    """Rewrites `--file a --file b` as `--file a b`, for each parameter of a function that is a list.
-
-    Raises:
-      Refused: the two names of an option, which `aliases` pairs, have different values.
-    """
+def merge_flags(function: Callable[..., Any], words: Sequence[str]) -> list[str]:
+    """Rewrites `--file a --file b` as `--file a b`, for each parameter of a function that is a list."""
     flags = split_flags(words)
-    last = {flag.name: flag for flag in flags}
-    for old, new in aliases.items():
-        if old in last and new in last and last[old].values != last[new].values:
-            raise Refused(
-                f"{' '.join(last[old].words)} and {' '.join(last[new].words)}: these are two names of one "
-                f"option; write only --{new}"
-            )
-    if len(last) == len(flags) and not any("=-" in flag.words[0] for flag in flags[1:]):
+    names = {flag.name for flag in flags}
+    if len(names) == len(flags) and not any("=-" in flag.words[0] for flag in flags[1:]):
         return list(words)
 
     lists = set(_find_lists(function))
-    lists |= {new for old, new in aliases.items() if old in lists}
     merged = []
     for flag in flags:
         repeats = [other for other in flags if other.name == flag.name]

@@ -37,7 +37,6 @@ def train(
     workdir: str | os.PathLike[str] | None = None,
     *,
     resume: Resume = "auto",
-    say: Callable[[str], None] = print,
     log: Callable[[str], None] | None = None,
     verbose: bool = True,
     options: Mapping[str, Any] | None = None,
@@ -66,7 +65,6 @@ def train(
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
         replaces the run in the folder, and keeps your own files there. A restart by `jaxdist launch` or SLURM
         resumes instead. `"force"` continues the run with any change that keeps the shapes of its state.
-      say: the earlier name of `log`.
       log: called with each message for the user, on the first process. By default they are printed.
         Progress is shown by `Experiment.writers` instead.
       verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
@@ -100,7 +98,7 @@ def train(
 
     experiment = apply_options(experiment, options or {})
     coordinator.check_connected("jd.train")
-    log = log_of(log, say, verbose=verbose)
+    log = log_of(log, verbose=verbose)
     if not coordinator.is_first():
         log = _discard
     signals.check_not_stopped(log)

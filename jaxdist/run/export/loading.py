@@ -16,6 +16,7 @@ from safetensors import deserialize
 from jaxdist.adapter.abstract import abstract_model
 from jaxdist.adapter.filling import fill_model
 from jaxdist.adapter.leaves import to_name
+from jaxdist.checkpoint import step_folders
 from jaxdist.checkpoint.reading import read_arrays
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.processes import coordinator
@@ -144,6 +145,12 @@ def _read_description(root: Path, source: Path) -> dict[str, Any]:
     except (NoRoom, Refused):  # The object store has failed for minutes, or the file is too large.
         raise
     except (OSError, ValueError):
+        if step_folders.steps(root / CHECKPOINTS):
+            raise Refused(
+                f"{root} has checkpoints, but nothing describes their model: run jaxdist export {root} "
+                f"--config FILE --to FOLDER, or read the arrays with "
+                f"jd.checkpoint.restore('{root / CHECKPOINTS}')"
+            ) from None
         raise Refused(
             f"{root} has no trained model: expected the folder of a run that has saved a checkpoint, or one "
             "that `jaxdist export RUN --to FOLDER` has written"

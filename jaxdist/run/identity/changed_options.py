@@ -16,7 +16,6 @@ from jaxdist.processes import coordinator
 from jaxdist.run.batch_loading import close_loaders
 from jaxdist.run.checks.task import check_start
 from jaxdist.run.config import config_file
-from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import Flag, split_flags
 from jaxdist.run.experiment import trainer_of
@@ -100,11 +99,8 @@ def _read_again(
         *owners, attribute = name.split(".")
         functools.reduce(operator.getitem, owners, keywords)[attribute] = value
 
-    second_names = aliases(keywords)
-    names = {*options, *(second_names.get(name, name) for name in options)}
-
     def is_replaced(flag: Flag) -> bool:
-        return flag.name in names or flag.name.replace("no_", "", 1) in names
+        return flag.name in options or flag.name.replace("no_", "", 1) in options
 
     flags = [flag for flag in split_flags(config.arguments) if not is_replaced(flag)]
     flags += filter(is_replaced, split_flags(old_words))

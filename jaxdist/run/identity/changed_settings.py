@@ -9,8 +9,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
-from jaxdist.run.config import operational
-from jaxdist.run.config.command_line import aliases
+from jaxdist.run.config import operational, recorded_options
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import field_classes
 from jaxdist.run.identity.difference import Difference, Kind, Origin
@@ -132,6 +131,10 @@ def _compare_options(config: Config, stored: StoredRun) -> list[Difference]:
     """The options that differ. Each counts as a change of the result until its effect is known."""
     new = conceal(get_own_options(config))
     old = conceal(stored.keywords)
+    if config.function is not None:
+        recorded = recorded_options.Options(old)
+        path = stored.record["config"]
+        old = dict(recorded_options.convert(recorded, config.function, config_path=path).keywords)
     if not config.source:
         old = upgrade_signature(old, config)
     old = add_defaults(old, config.experiment, new)
@@ -186,7 +189,7 @@ def get_own_options(config: Config) -> dict[str, Any]:
 
 def _describe_option(config: Config, name: str, old: Any, new: Any) -> str:
     if config.source:
-        flag = aliases(config.keywords).get(name, name).replace("_", "-")
+        flag = name.replace("_", "-")
         return _describe_values(f"--{flag}", old, new)
     if name != "parameters":
         return _describe_values(name, old, new)

@@ -11,13 +11,9 @@ from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_ty
 
 from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
-from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.recipes import ATTRIBUTE, OPTION, Recipes, format_flags, get_recipe
 from jaxdist.run.options.defaults import is_built_in, replace_defaults
 from jaxdist.run.options.schedule import Schedule, warn_of_ignored_steps
-
-# The groups of release 0.5 lacked these fields, so a config may have its own options of these names.
-ADDED_FIELDS = "signing_key_file", "members_file"
 
 
 class _Option(NamedTuple):
@@ -78,9 +74,6 @@ def flatten(
 
     @functools.wraps(function)
     def call(**keywords: Any) -> Any:
-        for keyword, flag in aliases(signature.parameters).items():
-            if flag in keywords:
-                raise Refused(f"the keyword of the flag --{flag} is {keyword}: write {keyword}=")
         signature.bind(**keywords)  # Raises Python's own error for an unknown or a missing keyword.
         recipe = get_recipe(call, keywords)
         arguments = {}
@@ -157,13 +150,7 @@ def _list_options(
                 f"the group {name} has a default: expected none; to change the default of a field, derive a "
                 f"frozen dataclass from {hint.__name__}"
             )
-    return [option for option in options if not _gives_way(option, options, hints)]
-
-
-def _gives_way(option: _Option, options: list[_Option], hints: Mapping[str, Any]) -> bool:
-    if option.field not in ADDED_FIELDS or not is_built_in(hints[option.argument]):
-        return False
-    return [other.parameter.name for other in options].count(option.parameter.name) > 1
+    return options
 
 
 def _list_fields(argument: str, group: type, rename: Mapping[str, str]) -> list[_Option]:
@@ -221,17 +208,12 @@ def _check_names(options: list[_Option], rename: Mapping[str, str]) -> None:
 
 def _check_recipes(options: list[_Option], recipes: Recipes) -> None:
     parameters = {option.parameter.name: option.parameter for option in options}
-    keywords_by_flag = {flag: keyword for keyword, flag in aliases(parameters).items()}
     if OPTION not in parameters:
         raise Refused(
             f"no option selects one of the recipes: add the keyword {OPTION}: str | None = None"
         )
     for title, recipe in recipes.items():
         for name, value in recipe.items():
-            if name in keywords_by_flag:
-                raise Refused(
-                    f"the recipe {title} has the flag {name!r}: write its keyword, {keywords_by_flag[name]!r}"
-                )
             if name not in parameters or parameters[name].default is Parameter.empty:
                 raise Refused(
                     f"the recipe {title} has {name!r}: expected a keyword that has a default, one of "

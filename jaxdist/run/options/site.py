@@ -10,16 +10,15 @@ from jaxdist.compress import Compressor, Feedback
 from jaxdist.errors import Refused
 from jaxdist.run.options.defaults import list_changed_flags
 from jaxdist.sites.settings import Joint
-from jaxdist.utils.result_warnings import warn
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Site:
-    """The options of `jd.Joint`. The flags of `job` and `jobs` are `--site` and `--sites`.
+    """The options of `jd.Joint`.
 
     Attributes:
-      job: the number of this site, from 0
-      jobs: the number of sites
+      site: the number of this site, from 0
+      sites: the number of sites
       folder: the folder or bucket through which the sites exchange their updates
       key_file: the key that encrypts the messages of the sites, from `jaxdist key` (default: $JAXDIST_KEY)
       min_sites: no outer step has fewer sites (default: all, unless a quorum or the like asks for less)
@@ -40,8 +39,8 @@ class Site:
       compare_outputs: reject this site if its model computes something else than that of the first site
     """
 
-    job: int = 0
-    jobs: int = 1
+    site: int = 0
+    sites: int = 1
     folder: str | None = None
     key_file: str | None = None
     min_sites: int | None = None
@@ -64,7 +63,7 @@ class Site:
     def is_alone(self) -> bool:
         """Whether the run is no site."""
         names_folder = bool(self.folder and list_changed_flags(self, "folder"))
-        return self.job == 0 and self.jobs == 1 and not names_folder
+        return self.site == 0 and self.sites == 1 and not names_folder
 
     def make_joint(
         self, compressor: Compressor | Feedback | None = None, *, folder_flag: str = "--folder"
@@ -84,7 +83,7 @@ class Site:
             return None
 
         # The only site that is left may continue a training.
-        lacks_partners = self.jobs < 2 and not self.continue_from
+        lacks_partners = self.sites < 2 and not self.continue_from
         if not self.folder or lacks_partners:
             raise Refused(f"a site needs its number, the number of sites and their folder: {fix}")
 
@@ -114,8 +113,5 @@ class Site:
         # The fields that a derived class adds may have a meaning without sites.
         names = [field.name for field in dataclasses.fields(Site)]
         for flag in list_changed_flags(self, *names):
-            message = f"{flag} is for sites: {fix}"
-            if flag == "--deadline-seconds":  # Released configs have accepted it.
-                warn(message)
-            elif flag not in ("--job", "--jobs", "--folder"):
-                raise Refused(message)
+            if flag not in ("--site", "--sites", "--folder"):
+                raise Refused(f"{flag} is for sites: {fix}")

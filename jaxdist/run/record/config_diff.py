@@ -3,8 +3,8 @@
 import ast
 import hashlib
 import itertools
+from importlib.util import decode_source
 
-from jaxdist.storage import text_files
 from jaxdist.utils.credentials import conceal_text
 
 
@@ -43,7 +43,7 @@ def compute_checksums(file: bytes) -> str:
     """The SHA-256 of a module's file and the SHA-256 of its syntax tree, which ignores comments."""
     checksums = [hashlib.sha256(file).hexdigest()]
     try:
-        tree = _dump_syntax_tree(text_files.as_program(file))
+        tree = _dump_syntax_tree(decode_source(file))
     except (SyntaxError, ValueError):
         tree = None
     if tree:

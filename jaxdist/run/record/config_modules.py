@@ -3,11 +3,11 @@
 import ast
 import sys
 from collections.abc import Iterator
+from importlib.util import decode_source
 from pathlib import Path
 from types import ModuleType
 
 from jaxdist.run.record import config_diff
-from jaxdist.storage import text_files
 
 
 def compute_checksums(file: Path) -> dict[str, str]:
@@ -46,7 +46,7 @@ def _hide_folder(name: str) -> str:
 def _list_imports(file: Path) -> Iterator[str]:
     """The names of all modules in the import statements of a file, with their parent packages."""
     try:
-        tree = ast.parse(text_files.as_program(file.read_bytes()))
+        tree = ast.parse(decode_source(file.read_bytes()))
     except (OSError, SyntaxError, ValueError):
         return
     for node in ast.walk(tree):

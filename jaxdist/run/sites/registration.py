@@ -207,7 +207,7 @@ def _compare_functions(
         raise Refused(
             f"the task's {own['function']} computes another function of the same parameters and inputs "
             f"than at the first site in {root}: start all sites with the same model; if they differ on "
-            "purpose, write compare_outputs=False (--no-compare-outputs)"
+            "purpose, write compare_outputs=False"
         )
 
 

@@ -101,7 +101,7 @@ def compare(
       >>> sorted(comparison.table["learning_rate"]), comparison.figure.axes[0].get_xlabel()
       ([0.1, 0.2], 'learning rate')
     """
-    log = log_of(log, print, verbose=verbose)
+    log = log_of(log, verbose=verbose)
     if not coordinator.is_first():
         log = log_nothing
     named = run_reading.list_paths(runs)

@@ -10,7 +10,6 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, folder_lock
 from jaxdist.processes.context import RunContext
 from jaxdist.run.checks.task import check_next_step, check_start
-from jaxdist.run.config.command_line import aliases
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.export.stablehlo_export import write_programs
@@ -53,7 +52,6 @@ def check_folders(
     _warn_of_respelled_values(folders)
     existing = []
     for config, folder in zip(configs, folders, strict=True):
-        _check_aliases(config, folder)
         _check_can_be_swept(config)
         if run_folder.read_existing_record(folder):
             existing.append((config, folder))
@@ -173,17 +171,3 @@ def _warn_of_respelled_values(folders: Sequence[Path]) -> None:
                 "to reuse that run, write the values as in its name"
             )
             return
-
-
-def _check_aliases(config: Config, folder: Path) -> None:
-    """Rejects a second name of an option, which would give the same run a second folder."""
-    pairs = aliases(config.keywords).items()
-    for name, other in (x for pair in pairs for x in (pair, pair[::-1])):
-        given = f",{folder.name}"
-        renamed = given.replace(f",{name}=", f",{other}=")
-        if renamed != given and (
-            f",{other}=" in given or paths.exists(folder.parent / renamed[1:])
-        ):
-            raise Refused(
-                f"--set {name}: this sweep has that option as {other}; write its values after --set {other}="
-            )

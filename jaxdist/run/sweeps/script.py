@@ -93,7 +93,6 @@ def sweep(
     values: Mapping[str, Sequence[Any]] = NOTHING,
     seeds: int = 0,
     one_by_one: bool = False,
-    say: Callable[[str], None] = print,
     log: Callable[[str], None] | None = None,
     verbose: bool = True,
     resume: SweepResume = "auto",
@@ -115,7 +114,6 @@ def sweep(
       seeds: the number of seeds for each combination, passed as `seed=0`, `seed=1` and so on. With 0, the
         default seed is used.
       one_by_one: whether to train one run after another, which needs the memory of a single run.
-      say: the earlier name of `log`.
       log: called with each message for the user. By default they are printed.
       verbose: False shows neither messages nor progress. A `jd.ResultWarning` is shown in any case.
       resume: `"overwrite"` trains the runs again whose experiment has changed, and keeps the others.
@@ -145,11 +143,11 @@ def sweep(
       (('learning_rate=0.1', 'learning_rate=0.2'), True)
     """
     coordinator.check_connected("jd.sweep")
-    log = log_of(log, say, verbose=verbose)
+    log = log_of(log, verbose=verbose)
     signals.check_not_stopped(log)
     folder = paths.folder(workdir)
     varied = of_configs.combinations(values, seeds)
-    runs = [member for member, _ in varied]
+    runs = of_configs.in_folder([member for member, _ in varied], folder)
     version = of_configs.read_data_version(folder, runs)
     configs = [
         _config(experiment, {**(options or {}), **keywords}, version)

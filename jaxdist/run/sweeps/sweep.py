@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from jaxdist import limits
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.processes.lifecycle import protocol
-from jaxdist.run.config import config_file
+from jaxdist.run.config import config_file, recorded_options
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.run.early_stopping import stop_at
@@ -109,6 +109,11 @@ def combinations(
             made.append((run, every))
             names.add(run.name)
     return made
+
+
+def in_folder(runs: Sequence[Member], folder: Path) -> list[Member]:
+    """The runs with the names that they have in the folder of a sweep."""
+    return [run._replace(name=recorded_options.find_swept_run(folder, run.name)) for run in runs]
 
 
 def _option(name: str, value: Any) -> tuple[str, ...]:

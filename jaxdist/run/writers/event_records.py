@@ -7,7 +7,9 @@ import functools
 import math
 import struct
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+
+import google_crc32c
 
 # The wire types of protocol buffers, and the numbers of the fields of each message.
 VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
@@ -16,7 +18,6 @@ SUMMARY_VALUE = 1
 VALUE_TAG, VALUE_NUMBER = 1, 2
 SESSION_STATUS = 1
 STARTED = 1
-CASTAGNOLI = 0x82F63B78
 CHECKSUM_OFFSET = 0xA282EAD8
 
 
@@ -71,34 +72,6 @@ def _encode_float(number: float) -> bytes:
 
 
 def _encode_checksum(data: bytes) -> bytes:
-    checksum = _load_crc32c()(data)
+    checksum = google_crc32c.value(data)
     rotated = checksum >> 15 | checksum << 17
     return struct.pack("<I", (rotated + CHECKSUM_OFFSET) & 0xFFFFFFFF)
-
-
-@functools.cache
-def _load_crc32c() -> Callable[[bytes], int]:
-    try:
-        from crc32c import crc32c
-    except ImportError:
-        return compute_crc32c
-    return crc32c
-
-
-def compute_crc32c(data: bytes) -> int:
-    """CRC-32C without the package of that name.
-
-    >>> hex(compute_crc32c(b"123456789"))
-    '0xe3069283'
-    """
-    checksum = 0xFFFFFFFF
-    for byte in data:
-        checksum = _divide_byte((checksum ^ byte) & 255) ^ (checksum >> 8)
-    return checksum ^ 0xFFFFFFFF
-
-
-@functools.cache
-def _divide_byte(remainder: int) -> int:
-    for _ in range(8):
-        remainder = (remainder >> 1) ^ (CASTAGNOLI if remainder & 1 else 0)
-    return remainder

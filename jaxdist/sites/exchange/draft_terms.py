@@ -29,6 +29,7 @@ SITE_FOLDERS = (
     requests.SNAPSHOTS,
     requests.REPORTS,
     requests.DECLARATIONS,
+    requests.JOINED,
     INPUTS,
     "initial",
 )

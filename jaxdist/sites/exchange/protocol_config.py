@@ -136,6 +136,7 @@ def complete_config(
     return config._replace(
         min_sites=min_sites,
         awaits_partner=config.has_budget and min_sites > 1,
+        awaits_sites=min_sites > 1 and not (config.has_budget or joint.mixed_privacy),
         slices=recorded.get(SLICES, 0),
         snapshot_parts=recorded.get(SNAPSHOT_PARTS, 0),
     )

@@ -4,7 +4,7 @@ import contextlib
 from typing import NamedTuple
 
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
-from jaxdist.sites.protocol.requests import DECLARATIONS
+from jaxdist.sites.protocol.requests import DECLARATIONS, JOINED
 from jaxdist.storage import paths, transfers
 
 READS_AT_ONCE = 16
@@ -21,12 +21,13 @@ class Guarantee(NamedTuple):
 
 
 def declare(shared: Shared, site: int, guarantee: Guarantee | None) -> None:
-    """Publishes the guarantee of a site, or withdraws that of an earlier start."""
+    """Says that a site has joined, and publishes its guarantee or withdraws that of an earlier start."""
     name = f"{DECLARATIONS}/{site}"
     if guarantee is not None:
         shared.write_json(name, guarantee._asdict())
     elif site in shared.list_numbers(DECLARATIONS):
         paths.unlink(shared.path(name), missing_ok=True)
+    shared.write_json(f"{JOINED}/{site}", {})
 
 
 def read_guarantees(shared: Shared) -> dict[int, Guarantee]:

@@ -22,14 +22,14 @@ CHECKSUM_BYTES = 32
 # All files that a site may write, where S is a site and N a round. docs/reference/site_reference.md has their
 # fields, and a test compares that page with a real folder.
 ALLOWED = (
-    *("training.json", "joint.json", "inputs/S", "inputs/agreed", "privacy/S"),
+    *("training.json", "joint.json", "inputs/S", "inputs/agreed", "privacy/S", "joined/S"),
     *("messages/S/N.head", "messages/S/arrays/N/*", "snapshots/S/N.head", "snapshots/S/arrays/N/*"),
     *("experiment.json", "initial/owner", "initial/S/N.head", "initial/S/arrays/N/*"),
     *("slices/N/plans/N", "slices/N/N/S.head", "slices/N/N/arrays/S/*"),
     *("members/N", "history/N", "reports/S/N", "verdicts/N", "returning/*", "jobs/S/*"),
 )
 # A file in one of these folders belongs to the site in its path.
-OWNED = re.compile(r"(?:messages|snapshots|initial|reports|inputs|privacy)/([0-9]+)(?:/|$)")
+OWNED = re.compile(r"(?:messages|snapshots|initial|reports|inputs|privacy|joined)/([0-9]+)(?:/|$)")
 # Any site may decide a round or a plan, and names itself in the field `by`.
 DECIDED = re.compile(r"members/|slices/[0-9]+/plans/")
 

@@ -159,7 +159,7 @@ class Site:
         self._workdir = None if workdir is None else paths.folder(workdir)
         self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
 
-        log = log_of(None, log, verbose=verbose)
+        log = log_of(None if log is print else log, verbose=verbose)
         coordinator.check_connected("jd.Site")
         self._log: Log = terminal.outlive_reader()(log if coordinator.is_first() else log_nothing)
 

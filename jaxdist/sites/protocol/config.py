@@ -33,6 +33,7 @@ class ProtocolConfig(NamedTuple):
       has_feedback: whether messages and slices are compressed with error feedback.
       has_budget: whether the local steps of this site spend a privacy budget, and so are never repeated.
       awaits_partner: whether the site takes its first steps only after another one has registered.
+      awaits_sites: whether it sends its first update only after `min_sites` sites have registered.
       first_step: the step at which the training continues another; 0 if it continues none.
     """
 
@@ -64,6 +65,7 @@ class ProtocolConfig(NamedTuple):
     has_feedback: bool = False
     has_budget: bool = False
     awaits_partner: bool = False
+    awaits_sites: bool = False
     first_step: int = 0
 
     @property

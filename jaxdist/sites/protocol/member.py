@@ -286,6 +286,8 @@ class Member:
         """Computes the message of a round, and returns its header."""
         config = self._config
         position = self._position
+        if config.awaits_sites and number == config.opening_round + 1:
+            yield from partners.await_sites(config, self._log_at_step)
         if config.has_budget and not (yield requests.Spend()):
             raise retirement.BudgetSpent
 

@@ -1,12 +1,14 @@
-"""A private site that cannot take a round alone waits for a partner before it spends anything."""
+"""A site that cannot take a round alone waits for the others before it reveals anything."""
 
 from jaxdist.sites.protocol import requests
-from jaxdist.sites.protocol.config import ProtocolConfig, poll_intervals
+from jaxdist.sites.protocol.config import PATIENCE_SECONDS, ProtocolConfig, poll_intervals
+from jaxdist.sites.protocol.open_round import QUIET_SECONDS
 from jaxdist.sites.protocol.records import Header
-from jaxdist.sites.protocol.requests import DECLARATIONS, MESSAGES, ROUNDS, Procedure
+from jaxdist.sites.protocol.requests import JOINED, MESSAGES, ROUNDS, Procedure
+from jaxdist.sites.protocol.round_logger import format_sites
 from jaxdist.type_aliases import Log
 
-# A site without privacy, or of release 0.5, declares nothing, and its first update may take long. It counts
+# A site of an earlier release does not say that it has joined, and its first update may take long. It counts
 # as registered once it has run for this long, because a rejected site ends.
 REGISTRATION_SECONDS = 60.0
 
@@ -18,8 +20,8 @@ def await_partner(config: ProtocolConfig, log: Log) -> Procedure[None]:
     alone_at = began
     for attempt, seconds in enumerate(poll_intervals(*config.pauses)):
         running = set((yield from requests.filter_running(others)))
-        declared = yield requests.Numbers(DECLARATIONS)
-        if running.intersection(declared) or (yield from _has_begun(config)):
+        registered = yield requests.Numbers(JOINED)
+        if running.intersection(registered) or (yield from _has_begun(config)):
             return
 
         now = yield requests.Now()
@@ -38,6 +40,35 @@ def await_partner(config: ProtocolConfig, log: Log) -> Procedure[None]:
             log(
                 f"waiting up to {config.deadline_seconds:g} s for a partner before spending any privacy"
             )
+        yield from requests.pause(seconds)
+
+
+def await_sites(config: ProtocolConfig, log: Log) -> Procedure[None]:
+    """Returns when `min_sites` sites have registered, or the first round has begun.
+
+    A site with differential privacy is rejected beside one without. So a site whose user has forgotten to ask
+    for privacy sends no update, even if it is the first to start.
+    """
+    began = yield requests.Now()
+    has_logged = False
+    for seconds in poll_intervals(*config.pauses):
+        registered = {config.site, *(yield requests.Numbers(JOINED))}
+        if len(registered) >= config.min_sites or (yield from _has_begun(config)):
+            return
+
+        absent = set(range(config.sites)) - registered
+        waited = (yield requests.Now()) - began
+        if waited >= config.deadline_seconds:
+            running = yield from requests.filter_running(absent)
+            if len(registered) + len(running) < config.min_sites or waited >= PATIENCE_SECONDS:
+                raise requests.Interrupted(
+                    f"a round needs a quorum of min_sites={config.min_sites}, and {format_sites(absent)} "
+                    f"did not come within {waited:.0f} s, so this one has sent no update: see whether they "
+                    "were rejected, start them, and then this one again"
+                )
+        if waited >= QUIET_SECONDS and not has_logged:
+            has_logged = True
+            log(f"waiting for {format_sites(absent)}, up to {config.deadline_seconds:g} s")
         yield from requests.pause(seconds)
 
 

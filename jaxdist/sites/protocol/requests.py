@@ -27,6 +27,7 @@ MESSAGES = "messages"
 SNAPSHOTS = "snapshots"
 REPORTS = "reports"
 DECLARATIONS = "privacy"
+JOINED = "joined"
 LOCKS = "jobs"
 # `slices/N/plans` has the plans of round N, and `slices/N/A` the slices of plan A.
 SLICES = "slices"

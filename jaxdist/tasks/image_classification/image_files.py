@@ -85,7 +85,7 @@ def load(
     parts = _find_splits(root, classes)
     train = _listed(parts.pop("train", root), classes)
     if classes is None:
-        _warn_of_shared_subfolders(train)
+        _check_shared_subfolders(train)
     others = {name: _listed(part, train.classes) for name, part in parts.items()}
     if others:
         train = _drop_tested(train, others.values())
@@ -206,7 +206,7 @@ def _find_splits(root: Path, classes: Sequence[str] | None) -> dict[str, Path]:
         }
         _warn_of_unused(root, splits, class_names)
     elif not declared_classes:
-        _warn_of_splits_as_classes(root)
+        _check_splits_as_classes(root)
     return splits
 
 
@@ -253,21 +253,22 @@ def _warn_of_unused(root: Path, splits: Mapping[str, Path], classes: Sequence[st
             _warn(f"{path} is not used: the splits are {', '.join(used)}")
 
 
-def _warn_of_splits_as_classes(root: Path) -> None:
-    """Warns of classes that are named like splits, and have subfolders or are a pair like train and test."""
+def _check_splits_as_classes(root: Path) -> None:
+    """Finds classes that are named like splits, and have subfolders or are a pair like train and test."""
     names = [path.name for path in _subfolders(root)]
     suspects = [name for name in names if split_names.name_folder_split(name) != "other"]
     if len(data_folders.find_split_folders(names)) < 2:
         suspects = [name for name in suspects if _subfolders(root / name)]
     if suspects and len(names) > 1:
-        _warn(
-            f"{root}: folders that are named like splits are taken for classes: {list_names(suspects, 3)}; "
-            "arrange splits as train/cats/1.jpg and test/cats/2.jpg, or name all classes in classes=(...)"
+        _reject_or_warn(
+            suspects,
+            f"{root}: folders that are named like splits would be classes: {list_names(suspects, 3)}; "
+            "arrange splits as train/cats/1.jpg and test/cats/2.jpg, or name all classes in classes=(...)",
         )
 
 
-def _warn_of_shared_subfolders(images: ImageFiles) -> None:
-    """Warns if all classes have the same subfolders, which may be splits, masks or the real classes."""
+def _check_shared_subfolders(images: ImageFiles) -> None:
+    """Finds classes that all have the same subfolders, which may be splits, masks or the real classes."""
     shared: set[str] = set()
     paths = (file.split("/") for file in images.files)
     for _, paths_of_class in groupby(paths, key=lambda path: path[0]):
@@ -276,13 +277,23 @@ def _warn_of_shared_subfolders(images: ImageFiles) -> None:
             return
         shared = subfolders
 
-    _warn(
+    _reject_or_warn(
+        shared,
         f"{images.folder}: the classes {list_names(images.classes, 3)} all have the subfolders "
         f"{list_names(sorted(shared), 3)}, whose images are mixed; if these are the real classes, pass a "
         f"folder such as {images.folder / images.classes[0]}; if they are splits, arrange them as "
         "train/cats/1.jpg and test/cats/2.jpg; if some hold masks, move those away; if you mean to mix "
-        "them, name all classes in classes=(...)"
+        "them, name all classes in classes=(...)",
     )
+
+
+def _reject_or_warn(folders: Iterable[str], message: str) -> None:
+    """Rejects a layout in which images that are named as test data would be trained on."""
+    has_test_data = any(split_names.name_folder_split(x) in ("test", "validation") for x in folders)
+    fault = "a folder of test images is trained on"
+    if has_test_data and not keeps_fault(fault, corrected_in=4):
+        raise Refused(message)
+    _warn(message)
 
 
 def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:

@@ -93,7 +93,7 @@ def load(
         make_encoder=partial(ChatEncoder, tokenizer.to_str(), templates, special, context + 1),
     )
     split = trained.train.digest() if trained else holds_out
-    chats, folder = token_cache.load(reader, encoding, released_key=(*encoding.about, packs, split))
+    chats, folder = token_cache.load(reader, encoding)
 
     def arrange() -> Arrays:
         sides = _choose_sides(chats["digests"], holds_out, trained)

@@ -60,7 +60,7 @@ def load(
         Not with a tokenizer.
       tokenizer: a `tokenizers.Tokenizer`, such as that of `jd.models.load_pretrained`. None means bytes.
       encoding: the encoding of the files, for example `"cp1252"`. None means that of their byte-order mark,
-        or UTF-8. With a tokenizer, a file in another encoding raises an error that lists the likely ones.
+        or UTF-8. With a tokenizer, a file in another encoding raises an error.
       cache: the folder for the tokens, two or four bytes each. None means `~/.cache/jaxdist/tokens`.
       column: the field of the records that has the text. None means `text`.
       skip_bad_records: the most records that are skipped, with a warning, because they cannot be used.

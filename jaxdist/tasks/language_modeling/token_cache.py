@@ -12,7 +12,7 @@ import json
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -69,7 +69,6 @@ def load(
     reader: Reader,
     encoding: Encoding,
     *,
-    released_key: Sequence[Any],
     complete: Completion | None = None,
 ) -> Cache:
     """Maps the arrays of a source. One of the processes that share the cache makes what is missing.
@@ -77,7 +76,6 @@ def load(
     Args:
       reader: the source. It gets the summary of all records.
       encoding: how the arrays are made.
-      released_key: what named the cache in jaxdist 0.5, which is removed.
       complete: see `Completion`.
 
     Raises:
@@ -100,8 +98,6 @@ def load(
         with array_cache.lock_folder(folder):
             arrays = array_cache.read(folder)  # Another process may have made them meanwhile.
             if not arrays and os.access(folder if folder.exists() else family, os.W_OK):
-                key = _make_released_key(reader, rows, released_key)
-                shutil.rmtree(family.with_name(f"{name}-{key}"), ignore_errors=True)
                 arrays = build(folder)
     if not arrays:
         with tempfile.TemporaryDirectory() as temporary:
@@ -298,16 +294,6 @@ def _find_version(file: Path) -> Version:
         about = os.fstat(handle.fileno())
     # Archives and `cp -p` set the modification time, but cannot set the time of the last change.
     return os.path.abspath(file), (about.st_size, about.st_mtime_ns, about.st_ctime_ns)
-
-
-def _make_released_key(reader: Reader, rows: _Rows, about: Sequence[Any]) -> str:
-    options = reader.options
-    if options.skip_bad_records:
-        about = [*about, int(options.skip_bad_records)]
-    if not reader.follows_marks:
-        about = [*about, "ignores marks"]
-    names = [*map(os.path.abspath, reader.source.files), rows.digest]
-    return make_key(names, options.columns, options.encoding, *about)
 
 
 def _find_root(cache: StrPath | None) -> Path:

@@ -71,7 +71,7 @@ def _tokens(reader: Reader, tokenizer: Any, frame: Frame) -> Arrays:
         cut_text=partial(document_encoding.cut_text, plain, guesses=True),
     )
     complete = partial(document_encoding.complete_digest, frame)
-    load_cache = partial(token_cache.load, reader, released_key=encoding.about, complete=complete)
+    load_cache = partial(token_cache.load, reader, complete=complete)
     try:
         arrays, _ = load_cache(encoding)
     except document_encoding.WrongGuessError:  # The work continues at the block with that cut.

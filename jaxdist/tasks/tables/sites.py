@@ -13,6 +13,7 @@ from jaxdist.tasks.tables.concealment import conceal, conceal_files
 from jaxdist.tasks.tables.dataset import COLUMNS, KINDS, Dataset
 from jaxdist.tasks.tables.joined import WORDS
 from jaxdist.tasks.tables.summary import shown
+from jaxdist.utils import data_versions
 
 # The fields of a task that follow from the encoding, besides its stream and its evaluations.
 FITTED = "init", "loss_fn", "predict", "example", "check", "report", "meaning"
@@ -37,15 +38,16 @@ class SiteExchange:
       notes: what the user should know.
     """
 
-    def __init__(self, site: Site, declared: Collection[str]) -> None:
+    def __init__(self, site: Site, declared: Collection[str], *, classes_differ: bool) -> None:
         self.notes: list[str] = []
         self._site = site
         self._declared = declared
+        self._classes_differ = classes_differ
         self._mine: dict[str, Any] = {}
 
     def __call__(self, name: str, value: Any) -> list[Any]:
         """See `dataset.Exchange`. A site that joins later gets the summaries of the others only."""
-        job = self._site.job
+        number = self._site.site
         if name == KINDS:
             return self._agree_on_kinds(value)
         if name == COLUMNS:
@@ -55,13 +57,15 @@ class SiteExchange:
                 value["label"] = {**value["label"], "classes": None}
         agreed = self._site.exchange(name, value)
         if name == COLUMNS:
-            every = {**agreed, job: value}
-            _check_columns(every, job)
+            every = {**agreed, number: value}
+            _check_columns(every, number)
+            if not self._classes_differ:
+                _check_pairs_of_classes(agreed)
             self.notes = [*_unknown_texts([*agreed.values()], value), *_mismatches(every)]
         return [*agreed.values()]
 
     def _agree_on_kinds(self, files: Sequence[Any]) -> list[Any]:
-        owner = f"site {self._site.job}"
+        owner = f"site {self._site.site}"
         concealed = conceal_files(files, owner=owner, declared=self._declared)
         agreed = [*self._site.exchange(KINDS, concealed).values()]
         _check_kinds(agreed, [[f"a table of {owner}", *rest] for _, *rest in files])
@@ -89,8 +93,8 @@ class SiteExchange:
         """The names of the workers of all sites, with placeholders for those of the others."""
         site = self._site
         return [
-            name if job == site.job else f"worker_{i}_of_site_{job}"
-            for job in range(site.sites)
+            name if number == site.site else f"worker_{i}_of_site_{number}"
+            for number in range(site.sites)
             for i, name in enumerate(names)
         ]
 
@@ -106,8 +110,8 @@ def _check_kinds(agreed: Sequence[Any], mine: Any) -> None:
             )
 
 
-def _check_columns(every: Mapping[int, Any], job: int) -> None:
-    mine = every[job]
+def _check_columns(every: Mapping[int, Any], number: int) -> None:
+    mine = every[number]
     for other, theirs in every.items():
         if different := {*mine["columns"]} ^ {*theirs["columns"]}:
             raise Refused(
@@ -125,6 +129,23 @@ def _check_columns(every: Mapping[int, Any], job: int) -> None:
                 f"site {other} has {count} workers and this one {len(mine['train'])}: expected as many at "
                 "each site; write the same workers at all sites, or leave out by"
             )
+
+
+def _check_pairs_of_classes(every: Mapping[int, Any]) -> None:
+    """Rejects sites that each have two classes, but not the same two, such as 0 and 1 against 1 and 2."""
+    classes = {number: x["label"]["classes"] or () for number, x in every.items()}
+    pairs = {frozenset(map(spelling, names)): number for number, names in classes.items()}
+    pairs = {pair: number for pair, number in pairs.items() if len(pair) > 1}
+    if len(pairs) < 2 or any(len(pair) > 2 for pair in pairs):
+        return
+    if data_versions.keeps_fault("the sites have other pairs of classes", corrected_in=4):
+        return
+    first, second, *_ = pairs.values()
+    raise Refused(
+        f"the label has the classes {shown(list(classes[first]))} at site {first}, and "
+        f"{shown(list(classes[second]))} at site {second}: write them alike, and begin in a new shared "
+        "folder; if there really are more than two, write classes_differ=True at all sites"
+    )
 
 
 def _unknown_texts(agreed: Sequence[Any], mine: Any) -> list[str]:

@@ -59,6 +59,7 @@ def table(
     sites: int = 1,
     schema: Any = None,
     merge_workers: bool = False,
+    classes_differ: bool = False,
 ) -> Task:
     """Predicts a column of a table from the others: classes, or a number.
 
@@ -131,6 +132,8 @@ def table(
         `jd.DPSGD` protects as a whole. `batch_size` then counts persons, and batches have an axis of rows.
       merge_workers: whether one worker takes the batches of all `workers`, if there is a schema. With
         `jd.DPSGD` and local steps, the noise is then added only once. Other sites need not do the same.
+      classes_differ: whether sites that have two classes each may have different ones. Otherwise they are
+        rejected, because one may write 0 and 1 where another writes 1 and 2.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -190,7 +193,10 @@ def table(
         task = task._replace(
             stream=data.ProcessLocal(task.stream, workers=sites * task.stream.workers)
         )
-    make_site_task = partial(_of_site, read, how, shared_columns, data_versions.get_version())
+    make_exchange = partial(
+        among_sites.SiteExchange, declared=shared_columns, classes_differ=classes_differ
+    )
+    make_site_task = partial(_of_site, read, how, make_exchange, data_versions.get_version())
     return task._replace(
         for_site=partial(among_sites.refitted, task, make_site_task),
         not_shareable=loaded.not_shareable,
@@ -304,13 +310,13 @@ def _of_process(
 def _of_site(
     read: Callable[..., Dataset],
     how: _Training,
-    shared_columns: Collection[str],
+    make_exchange: Callable[[Site], among_sites.SiteExchange],
     data_version: int,
     site: Site,
 ) -> Task:
     """The task of the workers of a site, with the encoding of all sites."""
-    among = among_sites.SiteExchange(site, shared_columns)
-    name = f"site_{site.job}" if how.personal and not how.by else None
+    among = make_exchange(site)
+    name = f"site_{site.site}" if how.personal and not how.by else None
     with data_versions.use_version(data_version):
         loaded = among.of_site(read(site=name, exchange=among))
     task, rows = _task(loaded, how, among), [len(x) for x in loaded.shares.train]
@@ -320,7 +326,7 @@ def _of_site(
     else:  # The rows count in the mean of the updates, and not in the loss, whose scale Adam would undo.
         examples = {**stream.examples, "weight": np.ones_like(stream.examples["weight"])}
         stream = dataclasses.replace(stream, examples=examples)
-    first, report_of = site.job * task.stream.workers, task.report
+    first, report_of = site.site * task.stream.workers, task.report
     assert report_of is not None
     return task._replace(
         stream=stream,

@@ -1,4 +1,4 @@
-"""A small config for cli.sh and for the stored runs: a line through points, one method of each family.
+"""A small config for the stored runs: a line through points, one method of each family.
 
 jaxdist train small.py --method-name local
 """

@@ -60,7 +60,7 @@ MEETINGS = {
     ),
     "hospitals": (
         "385db9b/table.py",
-        {"label": "ill", "jobs": 2, "workers": 1, "steps": 40, "local_steps": 4},
+        {"label": "ill", "sites": 2, "workers": 1, "steps": 40, "local_steps": 4},
         ("hospital_0", "hospital_1"),
     ),
 }
@@ -137,7 +137,7 @@ def meet(folder, prefix=""):
     config, options, runs = MEETINGS[folder]
 
     def train(site, run):
-        own_options = {"job": site}
+        own_options = {"site": site}
         if folder == "hospitals":
             own_options["file"] = (f"visits_{site}.csv",)
         file = HERE.parent / "configs" / config

@@ -15,7 +15,6 @@ from support.second_runs import collect_warnings, killed_at_first_save
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.run.config.command_line import aliases
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("standard_promotion")]
 
@@ -127,7 +126,7 @@ def test_a_changed_option_is_named_or_gives_the_uninterrupted_result(
     config, name, train_base, tmp_path, capsys
 ):
     options = {name: choose_other_value(config, name)}
-    flag = "--" + aliases(list_options(config)).get(name, name).replace("_", "-")
+    flag = "--" + name.replace("_", "-")
     write_data(tmp_path)
     for is_finished in (False, True):
         copy = shutil.copytree(train_base(config, is_finished), tmp_path / str(is_finished))

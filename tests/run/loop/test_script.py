@@ -277,5 +277,5 @@ def test_a_step_without_a_fingerprint_is_announced(made, tmp_path, monkeypatch):
     messages = []
     monkeypatch.setattr(step_fingerprint, "_digest_step", lambda *given, **options: 1 / 0)
     with pytest.warns(jd.ResultWarning, match="cannot be detected"):
-        assert jd.train(made(), tmp_path, say=messages.append).finished
+        assert jd.train(made(), tmp_path, log=messages.append).finished
     assert sum("cannot be detected" in x and "ZeroDivisionError" in x for x in messages) == 1

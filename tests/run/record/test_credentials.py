@@ -83,3 +83,20 @@ def test_the_error_for_a_url_does_not_show_its_password():
     with pytest.raises(jd.Refused, match="ada:<secret>@") as refused:
         jd.load_model("unknown://ada:hunter2@host/run")
     assert "hunter2" not in str(refused.value)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "postgresql://bob:{}@db/visits",
+        "host=db user=bob password={} port=5",
+        "DRIVER=x;UID=bob;PWD={};Encrypt=yes",
+    ],
+)
+def test_the_password_in_a_connection_string_is_hidden(text):
+    assert credentials.conceal_text(text.format("a/b+1")) == text.format("<secret>")
+
+
+@pytest.mark.parametrize("text", ["http://host:8080/@ada/a.csv", "connect(user=u, password=p)"])
+def test_a_port_and_a_variable_are_no_passwords(text):
+    assert credentials.conceal_text(text) == text

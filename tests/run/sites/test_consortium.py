@@ -104,7 +104,7 @@ def test_a_site_gets_its_number_from_its_key_and_may_be_stricter():
         ("--delta 1e-3", "allows at most 1e-05"),
         ("--key-file None", "this one has no key"),
         ("--members-file None", "contradicts"),
-        ("--job 0", "contradicts"),
+        ("--site 0", "contradicts"),
         ("--steps 20", "contradicts"),
         ("--signing-key-file west", "the key of no member"),
     ],
@@ -335,14 +335,6 @@ def test_a_continuation_can_begin_its_schedule_again():
 def test_verify_says_which_of_several_guarantees_it_shows():
     site = Contribution(guarantees={Guarantee(5, 1e-5), Guarantee(4, 1e-5)})
     assert verify_command._describe_privacy(site).startswith("epsilon 5, delta 1e-05 (the weakest")
-
-
-def test_a_config_may_have_its_own_flags_for_signing():
-    @jd.options.flatten
-    def experiment(*, members_file: str = "", site: jd.options.Site):
-        return members_file, site.members_file
-
-    assert experiment(members_file="mine") == ("mine", None)
 
 
 @pytest.mark.slow

@@ -149,6 +149,17 @@ def test_sites_with_and_without_privacy_meet_only_on_purpose(tmp_path, is_first_
     register(1, not is_first_private, mixed_privacy=True)
 
 
+@pytest.mark.medium
+def test_a_site_without_privacy_sends_no_update_before_the_others_have_joined(tmp_path):
+    with pytest.raises(jd.Refused, match="site 1 did not come .* has sent no update"):
+        train(tmp_path, 0, deadline_seconds=0)
+    assert not (tmp_path / "joint/messages").exists()
+    assert StoredRun.read(tmp_path / "0").saved_step == PERIOD
+
+    for weights in joint_jobs.together(partial(train, tmp_path, 0), partial(train, tmp_path, 1)):
+        np.testing.assert_allclose(weights, compute_model([range(4)] * 3), atol=1e-12)
+
+
 def test_a_meaning_is_compared_with_its_checksum_and_with_the_text_of_earlier_releases(tmp_path):
     classes = {f"{MEANING}classes": '["benign", "rare"]'}
     fact_checks.record(tmp_path / "new", classes)

@@ -64,7 +64,7 @@ def test_a_new_run_takes_no_steps_of_an_earlier_one(tmp_path, job):
 
 def test_a_resumed_site_may_wait_for_another_time_in_another_folder(tmp_path):
     def compared(*options):
-        made = config_file.read(str(runs.CONFIGS / "digits_joint.py"), ["--job", "1", *options])
+        made = config_file.read(str(runs.CONFIGS / "digits_joint.py"), ["--site", "1", *options])
         read_start(made, tmp_path)
         return made
 

@@ -32,8 +32,8 @@ def trains(root, topology, *, steps, **given):
     def job(number, *, deadline=60, **events):
         joint = jd.Joint(
             root / "joint",
-            job=number,
-            jobs=JOBS,
+            site=number,
+            sites=JOBS,
             deadline_seconds=deadline,
             min_sites=1,
             topology=topology,

@@ -51,8 +51,8 @@ def job(tmp_path, x64, standard_promotion):
         options = dict(options)
         joint = jd.Joint(
             tmp_path / "joint",
-            job=number,
-            jobs=2,
+            site=number,
+            sites=2,
             deadline_seconds=deadline,
             min_sites=1,
             compressor=options.pop("compressor", None),

@@ -12,7 +12,6 @@ import pytest
 import runs
 
 import jaxdist as jd
-from jaxdist.run.config.config_file import Config
 from jaxdist.run.sweeps import progress_lines, sweep
 from jaxdist.run.sweeps.folder_names import MOST_BYTES, folder_name
 
@@ -111,11 +110,3 @@ def test_progress_is_logged_before_the_first_experiment_is_made_and_more_while_t
         jd.sweep(build, tmp_path / "sweep", seeds=3, log=events.append)
     line = "making the experiment of each run: {} of 3"
     assert events == [line.format(0), 0, 1, line.format(2), 2]
-
-
-def test_the_second_name_of_an_option_gets_no_second_folder(tmp_path):
-    config = Config(None, {"method": "a"}, "", None, {})
-    (tmp_path / "method=a,seed=0").mkdir()
-    for name in ("algorithm=a,seed=0", "algorithm=b,method=a"):
-        with pytest.raises(jd.Refused, match="this sweep has that option as"):
-            sweep.check_folders([config], [tmp_path / name], print)

@@ -1,6 +1,5 @@
 """The records, the locks and the settings of sites, on a disk and in object storage."""
 
-import dataclasses
 import functools
 import threading
 
@@ -95,12 +94,6 @@ def test_sites_is_member_a_training_at_the_same_time(tmp_path):
         assert [x["steps"] for x in transfers.call_concurrently(*[extend] * 4)] == [steps] * 4
 
 
-def test_job_and_jobs_are_other_names_of_site_and_sites():
-    joint = Joint("model", job=1, jobs=3)
-    assert (joint, joint.job, joint.jobs) == (Joint("model", site=1, sites=3), 1, 3)
-    assert dataclasses.replace(joint, job=2) == dataclasses.replace(joint, site=2) != joint
-
-
 def test_only_a_site_of_the_training_may_change_its_minimum(tmp_path):
     fact_checks.record(tmp_path, {"min_sites": 3})
     with pytest.raises(Refused, match="min_sites=3 there and 2 here"):
@@ -127,16 +120,16 @@ def test_another_experiment_is_rejected_and_changes_nothing(root):
 @pytest.mark.parametrize(
     ("given", "message"),
     [
-        ({"job": 2, "jobs": 2}, "site=2 of sites=2: expected a number from 0 to 1"),
-        ({"job": -1, "jobs": 2}, "expected a number from 0 to 1"),
-        ({"job": True, "jobs": 2}, "expected a number from 0 to 1"),
-        ({"job": 0, "jobs": 2, "folder": None}, "folder=None: expected a folder that all sites"),
-        ({"job": 0, "jobs": 0}, "sites=0 is not a positive integer"),
+        ({"site": 2, "sites": 2}, "site=2 of sites=2: expected a number from 0 to 1"),
+        ({"site": -1, "sites": 2}, "expected a number from 0 to 1"),
+        ({"site": True, "sites": 2}, "expected a number from 0 to 1"),
+        ({"site": 0, "sites": 2, "folder": None}, "folder=None: expected a folder that all sites"),
+        ({"site": 0, "sites": 0}, "sites=0 is not a positive integer"),
         ({"site": 0, "sites": 2, "min_sites": 3}, "min_sites=3 of sites=2"),
         ({"site": 0, "sites": 2, "weight": 0}, "weight=0"),
-        ({"job": 0, "jobs": 2, "deadline_seconds": -1}, "deadline_seconds=-1: expected how long"),
-        ({"job": 0, "jobs": 2, "deadline_seconds": float("nan")}, "deadline_seconds=nan"),
-        ({"job": 0, "jobs": 2, "deadline_seconds": "60"}, "deadline_seconds='60'"),
+        ({"site": 0, "sites": 2, "deadline_seconds": -1}, "deadline_seconds=-1: expected how long"),
+        ({"site": 0, "sites": 2, "deadline_seconds": float("nan")}, "deadline_seconds=nan"),
+        ({"site": 0, "sites": 2, "deadline_seconds": "60"}, "deadline_seconds='60'"),
     ],
 )
 def test_invalid_site_indices_are_rejected(given, message):

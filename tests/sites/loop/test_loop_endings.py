@@ -195,7 +195,8 @@ def test_statistics_among_the_weights_get_a_warning(tmp_path):
 UNCLOSED = """
 import sys, jax.numpy as jnp, optax, jaxdist as jd
 algorithm = jd.streaming_diloco(optax.identity(), optax.sgd(0.5), period=4, fragments=1, delay=2)
-site = jd.Site(jd.Joint(sys.argv[1], site=0, sites=2), algorithm, steps=8)
+joint = jd.Joint(sys.argv[1], site=0, sites=2, mixed_privacy=True)  # It sends without a partner.
+site = jd.Site(joint, algorithm, steps=8)
 model = site.join(jnp.zeros(2))
 for _ in range(3):
     model = site.sync(model + 1)

@@ -146,10 +146,24 @@ def test_another_folder_next_to_the_splits_is_named_and_not_used(other, tmp_path
         assert [len(part) for part in image_files.load(tmp_path).values()] == [8, 2]
 
 
-@pytest.mark.parametrize("classes", [("train", "test1"), ("bus/day", "freight_train/day")])
-def test_classes_that_look_like_splits_get_a_warning_unless_they_are_named(classes, tmp_path):
+@pytest.mark.parametrize(
+    "folders",
+    ["train test1", "cat dog test/cat test/dog", "cat/train cat/test dog/train dog/test"],
+)
+def test_a_folder_of_test_images_is_trained_on_only_if_the_classes_are_named(folders, tmp_path):
+    write(tmp_path, **dict.fromkeys(folders.split(), 5))
+    with pytest.raises(jd.Refused, match="name all classes in classes="):
+        image_files.load(tmp_path)
+    classes = sorted({name.split("/")[0] for name in folders.split()})
+    assert image_files.load(tmp_path, classes=classes)["train"].classes == classes
+    with data_versions.use_version(3), pytest.warns(jd.ResultWarning):
+        assert image_files.load(tmp_path)["train"].classes == classes
+
+
+def test_classes_that_look_like_splits_get_a_warning_unless_they_are_named(tmp_path):
+    classes = "bus/day", "freight_train/day"
     write(tmp_path, **dict.fromkeys(classes, 5))
-    with pytest.warns(jd.ResultWarning, match="named like splits are taken for classes"):
+    with pytest.warns(jd.ResultWarning, match="named like splits would be classes"):
         found = image_files.load(tmp_path)["train"].classes
     assert found == sorted(name.split("/")[0] for name in classes)
     assert image_files.load(tmp_path, classes=found)["train"].classes == found
@@ -188,7 +202,6 @@ def test_the_only_class_or_split_is_not_skipped(tmp_path):
 @pytest.mark.parametrize(
     ("split", "classes", "subfolders"),
     [
-        (".", ["cat", "dog"], ["test", "train"]),
         (".", ["COVID", "Normal"], ["images", "masks"]),
         ("train", ["COVID", "Normal"], ["images", "masks"]),
         (".", ["images", "segmentations"], ["001.A", "002.B"]),

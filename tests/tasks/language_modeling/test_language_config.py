@@ -23,9 +23,9 @@ CONFIG = config_module.load(ROOT / "configs" / "language_model.py")
         ({}, ("diloco", "muon", 4, "sign")),
         ({"workers": 1}, ("all_reduce", "muon")),
         ({"from_scratch": False}, ("all_reduce", "adamw")),
-        ({"jobs": 2, "folder": "shared"}, ("diloco", "muon", 20, None)),
-        ({"method": "diloco", "from_scratch": False}, ("diloco", "adamw", 20, None)),
-        ({"method": "zero"}, ("sharded_all_reduce", "adamw")),
+        ({"sites": 2, "folder": "shared"}, ("diloco", "muon", 20, None)),
+        ({"algorithm": "diloco", "from_scratch": False}, ("diloco", "adamw", 20, None)),
+        ({"algorithm": "zero"}, ("sharded_all_reduce", "adamw")),
     ],
 )
 def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, options, expected):
@@ -47,8 +47,8 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, opti
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"method": "gossip", "compress": "int4"}, "--compress is for DiLoCo, not gossip"),
-        ({"method": "zero", "inner": "muon"}, "--inner adamw"),
+        ({"algorithm": "gossip", "compress": "int4"}, "--compress is for DiLoCo, not gossip"),
+        ({"algorithm": "zero", "inner": "muon"}, "--inner adamw"),
         ({"model": "any", "lora": 4, "inner": "muon"}, "does not train LoRA"),
         ({"frozen_bfloat16": True}, "--frozen-bfloat16 is for LoRA"),
         ({"lora_alpha": 4.0}, "--lora-alpha is for LoRA"),
@@ -57,8 +57,10 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, opti
         ({"lora": 4, "frozen_bfloat16": True, "lora_layers": ("q_proj", "v")}, "no layer 'v'"),
         ({"epochs": 2.0, "steps": 8}, "expected one of them"),
         ({"recipe": "fine_tuning"}, "needs --model"),
-        ({"recipe": "pre_training", "model": "any"}, "add --from-scratch"),
-        ({"recipe": "pre_training", "layers": 12, "fragments": 12}, "write --fragments 10"),
+        (
+            {"recipe": "one_bit", "period": 30, "layers": 12, "fragments": 12},
+            "write --fragments 10",
+        ),
         ({"recipe": "one_bit", "model": "any"}, "--recipe one_bit is for a new model"),
         ({"inner": "adamw", "embedding_rate": 2.0}, "are for Muon"),
         ({"recipe": "one_bit", "inner": "adamw", "embedding_rate": 3.0}, "are for Muon"),
@@ -72,12 +74,12 @@ def test_the_recipe_is_the_default_only_for_pre_training_on_one_site(files, opti
         ({"outer_momentum": -1.0}, "--outer-momentum -1.0: expected at least 0"),
         ({"outer_rate": float("nan")}, "--outer-rate nan: expected a positive"),
         ({"workers": 1, "period": 8}, "--period is for DiLoCo, not all_reduce"),
-        ({"method": "gossip", "outer_rate": 1.0}, "--outer-rate is for DiLoCo"),
-        ({"method": "zero", "outer_momentum": 0.9}, "--outer-momentum is for DiLoCo"),
+        ({"algorithm": "gossip", "outer_rate": 1.0}, "--outer-rate is for DiLoCo"),
+        ({"algorithm": "zero", "outer_momentum": 0.9}, "--outer-momentum is for DiLoCo"),
         ({"fragments": 4}, "--fragments is for streaming DiLoCo"),
-        ({"method": "streaming_diloco", "period": 1}, "write --period 2"),
-        ({"method": "streaming_diloco", "delay": 7}, "write --period 8"),
-        ({"method": "streaming_diloco", "delay": 4}, "write --period 6"),
+        ({"algorithm": "streaming_diloco", "period": 1}, "write --period 2"),
+        ({"algorithm": "streaming_diloco", "delay": 7}, "write --period 8"),
+        ({"algorithm": "streaming_diloco", "delay": 4}, "write --period 6"),
         ({"delay": 2}, "--delay is for streaming DiLoCo"),
         ({"merge": "progress"}, "--merge is for streaming DiLoCo"),
         ({"quorum": 1}, "--quorum is for sites"),
@@ -101,9 +103,14 @@ def files(tmp_path, monkeypatch, standard_promotion):
 @pytest.mark.medium
 def test_a_streaming_site_gets_its_options(standard_promotion):
     options = {"route": "exchange", "wait_for_restart": False, "initial_sites": 4, "quorum": 3}
-    options |= {"deadline_seconds": 5.0, "min_sites": 2, "key_file": "key", "job": 1, "jobs": 5}
+    options |= {"deadline_seconds": 5.0, "min_sites": 2, "key_file": "key", "site": 1, "sites": 5}
     experiment = CONFIG.experiment(
-        method="streaming_diloco", delay=7, merge="progress", folder="shared", workers=5, **options
+        algorithm="streaming_diloco",
+        delay=7,
+        merge="progress",
+        folder="shared",
+        workers=5,
+        **options,
     )
     assert experiment.joint == jd.Joint("shared", **options)
     assert experiment.algorithm.outer_step.delay == 7
@@ -202,12 +209,14 @@ def test_the_rate_of_the_recipe_for_lora_is_not_used_for_all_weights(files):
         ({"compress": "int8"}, "int8"),
         ({"recipe": "one_bit", "compress": "unbiased_int4"}, "unbiased_int4"),
         ({"recipe": "one_bit", "compress": "none"}, "none"),
-        ({"recipe": "pre_training"}, "none"),
+        ({"recipe": "one_bit"}, "none"),
     ],
 )
 def test_data_parallelism_compresses_by_the_flag_and_not_by_the_recipe(files, options, compress):
     with mock.patch.object(jd, "all_reduce", wraps=jd.all_reduce) as all_reduce:
-        experiment = CONFIG.experiment(**files, from_scratch=True, method="all_reduce", **options)
+        experiment = CONFIG.experiment(
+            **files, from_scratch=True, algorithm="all_reduce", **options
+        )
     assert (
         all_reduce.call_args.kwargs["compressor"] is jd.options.DiLoCo(compress=compress).compressor
     )

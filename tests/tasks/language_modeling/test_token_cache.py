@@ -264,16 +264,6 @@ def test_a_cache_that_cannot_be_written_is_done_without(tmp_path):
     assert load(files, files[0] / "cache") == load(files, tmp_path / "cache")
 
 
-def test_the_cache_of_the_last_release_is_replaced(tmp_path):
-    (file,) = write_files(tmp_path, ["lines"])
-    names = [str(file), hashlib.sha256().hexdigest()]
-    about = json.dumps([names, [], None, WORDS.to_str(), [], END, [END]])
-    released = tmp_path / f"{file.name}-{hashlib.sha256(about.encode()).hexdigest()[:16]}"
-    released.mkdir()
-    load(file, tmp_path)
-    assert not released.exists()
-
-
 def test_of_several_jobs_that_share_a_cache_one_does_the_work(tmp_path, work):
     files = write_files(tmp_path, ["plain text", "lines"])
     expected = load(files, tmp_path / "alone")

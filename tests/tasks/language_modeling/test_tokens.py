@@ -99,7 +99,7 @@ def test_crlf_line_endings_give_the_same_tokens(tmp_path, load, encoding):
 def test_a_code_page_is_never_guessed(tmp_path, load):
     """`señor` is `seńor` in the code page of Poland: nobody but the user can tell."""
     (tmp_path / "a.txt").write_bytes(("plain\n" * 9 + "buenos días, el señor\n").encode("cp1252"))
-    message = "line 10 is not in UTF-8; write encoding='cp1252' if it says 'buenos días"
+    message = "line 10 is not in UTF-8: save it as UTF-8, or name its code page"
     with pytest.raises(jd.Refused, match=message):
         load(tmp_path / "a.txt")
 

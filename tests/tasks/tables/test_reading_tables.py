@@ -161,11 +161,10 @@ EXCEL = {
 
 @pytest.mark.parametrize("encoding", EXCEL)
 @pytest.mark.parametrize("times", [1, 50])
-def test_the_encoding_of_excel_in_each_country_is_offered(encoding, times, tmp_path):
+def test_the_encoding_of_excel_in_each_country_is_asked_for(encoding, times, tmp_path):
     (tmp_path / "table.csv").write_text(EXCEL[encoding] * times, encoding)
     first = EXCEL[encoding].split("\n")[0]
-    shown = first[:12] if not first[0].isascii() else first.split(",")[1][:6]
-    with pytest.raises(jd.Refused, match=f"encoding='{encoding}' if it says '.*{shown}"):
+    with pytest.raises(jd.Refused, match="line 1 is not in UTF-8: .* name its code page"):
         files.read(tmp_path / "table.csv", ["rating"])
     label = first.split(",")[1]
     (sheet,) = files.read(tmp_path / "table.csv", [label], encoding=encoding)

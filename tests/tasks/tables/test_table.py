@@ -168,7 +168,7 @@ def test_the_config_trains_every_method_on_files(method, tmp_path, standard_prom
     columns = {name: TABLE[name] for name in ("x", "colour", "branch", "bad")}
     rows = [",".join(map(str, row)) for row in zip(*columns.values(), strict=True)]
     file.write_text("\n".join([",".join(columns), *rows]))
-    given = ["--file", str(file), "--label", "bad", "--by", "branch", "--method", method]
+    given = ["--file", str(file), "--label", "bad", "--by", "branch", "--algorithm", method]
     run = tmp_path / "run"
     assert main.main(["train", str(runs.CONFIGS / "table.py"), *given, "--workdir", str(run)]) == 0
     assert "colour: 2 categories: blue, red\n" in capsys.readouterr().out

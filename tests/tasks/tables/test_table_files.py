@@ -320,7 +320,7 @@ REFUSED = {
     ),
     "code page": (
         (INCOME + "60,Orlèans,1\n").encode("cp1252"),
-        r"line 42 .*encoding='cp1252' if it says '60,Orlèans",
+        r"line 42 .*is not in UTF-8: .*encoding='cp1252'",
     ),
     "damaged": (
         (INCOME + "60,Köln,1\n61,Gen").encode() + b"\xe8ve,1\n",

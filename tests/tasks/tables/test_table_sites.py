@@ -112,7 +112,7 @@ def test_both_sites_hear_that_their_tables_do_not_fit(tmp_path):
 def test_the_summary_of_a_site_that_was_killed_is_ignored(tmp_path):
     shared = Shared(tmp_path / "joint")
     joint = jd.Joint(shared.root, site=0, sites=2, deadline_seconds=0)
-    summaries.Exchange(shared, dataclasses.replace(joint, job=1)).run_stage("first", "old")
+    summaries.Exchange(shared, dataclasses.replace(joint, site=1)).run_stage("first", "old")
     presence.lock_folder(shared.root, 1).mkdir(parents=True)
     (presence.lock_folder(shared.root, 1) / "lock").touch()
     assert summaries.Exchange(shared, joint).run_stage("first", "new") == {"0": "new"}
@@ -132,6 +132,20 @@ def test_other_units_are_warned_of_and_a_later_site_counts_by_its_rows(tmp_path,
         task = agreed(tmp_path, 1, {k: 2 * x for k, x in (table | columns).items()}, label="cost")
     assert task.worker_weights == [80]
     assert (task.stream.batch(0)["weight"] == 1).all()
+
+
+@pytest.mark.parametrize("codes", [([0, 1], [1, 2]), (["alive", "dead"], ["Alive", "Deceased"])])
+def test_sites_that_code_two_classes_differently_are_rejected_unless_they_mean_it(tmp_path, codes):
+    def agree(root, **options):
+        options |= {"categories": ["ward", "ill"]}
+        return joint_jobs.together(
+            *(partial(agreed, root, i, table_of(i, ill=codes[i] * 20), **options) for i in (0, 1))
+        )
+
+    with pytest.raises(jd.Refused, match="write them alike, .* classes_differ=True"):
+        agree(tmp_path / "by default")
+    tasks = agree(tmp_path / "meant", classes_differ=True)
+    assert len(tasks[0].metadata["label"]["classes"]) == 3
 
 
 def test_a_later_site_with_a_new_class_is_rejected(tmp_path):
@@ -280,7 +294,7 @@ def test_a_site_that_dies_within_the_exchange_is_left_out(tmp_path):
 def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_folder(
     tmp_path, source, standard_promotion
 ):
-    path, options = ROOT / source, "--label ill --steps 20 --workers 1 --jobs 2"
+    path, options = ROOT / source, "--label ill --steps 20 --workers 1 --sites 2"
     options += " --drop patient --categories ward"
     if path.suffix == ".md":
         code = re.findall(r"```python\n(.*?)```", path.read_text(), re.S)[0]

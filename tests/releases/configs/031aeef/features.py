@@ -55,7 +55,7 @@ def make_joint(folder, site, **options):
     return jd.Joint(folder, site=site, sites=2, weight=1.0 + site, deadline_seconds=200, **options)
 
 
-def experiment(*, feature: str = "progress", job: int = 0, folder: str = "") -> jd.Experiment:
+def experiment(*, feature: str = "progress", site: int = 0, folder: str = "") -> jd.Experiment:
     """The experiment of a feature."""
     fields = dict(algorithm=jd.diloco(INNER, OUTER, period=4), task=make_task(), steps_per_call=2)
     streaming = jd.streaming_diloco(INNER, OUTER, period=4, fragments=2, delay=3, merge="progress")
@@ -71,11 +71,11 @@ def experiment(*, feature: str = "progress", job: int = 0, folder: str = "") -> 
             sign = jd.compress.error_feedback(jd.compress.sign())
             fields["algorithm"] = streaming
             fields["steps_per_call"] = 1
-            fields["joint"] = make_joint(folder, job, compressor=sign)
+            fields["joint"] = make_joint(folder, site, compressor=sign)
         case "sealed_slices":
-            key_file = Path(f"site_{job}.key")
+            key_file = Path(f"site_{site}.key")
             key_file.write_text("jaxdist-key-" + "0" * 64)
-            fields["joint"] = make_joint(folder, job, route="exchange", key_file=key_file)
+            fields["joint"] = make_joint(folder, site, route="exchange", key_file=key_file)
         case _:
             raise ValueError(f"there is no feature {feature!r}")
     return jd.Experiment(**fields, steps=STEPS, workers=WORKERS, save_every=4, writers=())

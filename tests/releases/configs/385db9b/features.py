@@ -23,7 +23,7 @@ def loss_fn(params, batch):
 
 
 def experiment(
-    *, feature: str = "bfloat16_weights", job: int = 0, folder: str | None = None
+    *, feature: str = "bfloat16_weights", site: int = 0, folder: str | None = None
 ) -> jd.Experiment:
     """The experiment of a feature. With a folder, it is one of two sites."""
     match feature:
@@ -52,6 +52,6 @@ def experiment(
         steps_per_call=2,
         workers=workers,
         save_every=4,
-        joint=jd.Joint(folder, site=job, sites=2) if folder else None,
+        joint=jd.Joint(folder, site=site, sites=2) if folder else None,
         writers=(),
     )

@@ -130,7 +130,7 @@ def experiment(
         personal=personal,
         class_weights=class_weights,
         trained=jd.load_model(head_for) if head_for else None,
-        sites=site.jobs,
+        sites=site.sites,
         schema=schema,
         merge_workers=merge_workers,
     )

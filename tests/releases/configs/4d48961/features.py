@@ -58,7 +58,7 @@ def make_signed_joint(folder, site):
     )
 
 
-def experiment(*, feature: str = "tuple_keys", job: int = 0, folder: str = "") -> jd.Experiment:
+def experiment(*, feature: str = "tuple_keys", site: int = 0, folder: str = "") -> jd.Experiment:
     """The experiment of a feature."""
     stream = jd.data.Stream({"x": X}, np.split(np.arange(64), WORKERS), batch_size=4, seed=0)
     task = jd.tasks.Task(init=init, loss_fn=loss_fn, stream=stream, predict=apply, example=X[:2])
@@ -69,7 +69,7 @@ def experiment(*, feature: str = "tuple_keys", job: int = 0, folder: str = "") -
         case "injected_rate":
             fields["algorithm"] = jd.all_reduce(optax.inject_hyperparams(optax.adam)(0.02))
         case "signed":
-            fields["joint"] = make_signed_joint(folder, job)
+            fields["joint"] = make_signed_joint(folder, site)
         case _:
             raise ValueError(f"there is no feature {feature!r}")
     return jd.Experiment(

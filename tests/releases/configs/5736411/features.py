@@ -109,13 +109,13 @@ def features():
 
 
 def experiment(
-    *, feature: str = "module", job: int = 0, folder: str = "", quorum: int = 2
+    *, feature: str = "module", site: int = 0, folder: str = "", quorum: int = 2
 ) -> jd.Experiment:
     """The experiment of a feature; with a folder it is one of two jobs that meet there."""
     algorithm, chosen = features()[feature]
     joint = None
     if folder:
-        joint = jd.Joint(folder, job=job, jobs=2, quorum=quorum, deadline_seconds=200)
+        joint = jd.Joint(folder, site=site, sites=2, quorum=quorum, deadline_seconds=200)
     return jd.Experiment(
         algorithm=algorithm,
         task=chosen,

@@ -1,6 +1,6 @@
 """Two jobs that meet in a folder, for the stored runs: a line through the points of both.
 
-jaxdist train sites.py --job 1
+jaxdist train sites.py --site 1
 """
 
 import jax.numpy as jnp
@@ -14,7 +14,7 @@ def loss_fn(params, batch, key):
     return jnp.mean((batch["x"] @ params["w"] - batch["y"]) ** 2), {}
 
 
-def experiment(*, job: int = 0, folder: str = "sites", steps: int = 24) -> jd.Experiment:
+def experiment(*, site: int = 0, folder: str = "sites", steps: int = 24) -> jd.Experiment:
     """The experiment; its keywords are what the command line can set."""
     x = np.random.default_rng(0).normal(size=(64, 3)).astype(np.float32)
     data, split = {"x": x, "y": x.sum(1)}, jd.data.split.iid(64, 4, seed=0)
@@ -28,6 +28,6 @@ def experiment(*, job: int = 0, folder: str = "sites", steps: int = 24) -> jd.Ex
         ),
         steps=steps,
         workers=4,
-        joint=jd.Joint(folder, job=job, jobs=2, deadline_seconds=200),
+        joint=jd.Joint(folder, site=site, sites=2, deadline_seconds=200),
         writers=(),
     )
