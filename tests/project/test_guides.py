@@ -24,7 +24,6 @@ from support.source_tree import ROOT
 
 from jaxdist.cli import main
 from jaxdist.run.config import operational
-from jaxdist.run.config.command_line import ALIASES
 
 sys.path.append(str(ROOT / "docs" / "site"))
 import contents
@@ -151,7 +150,6 @@ def test_the_commands_on_the_pages_have_their_options(capsys):
                 function = runpy.run_path(str(ROOT / config))["experiment"]
                 keywords |= set(inspect.signature(function).parameters)
             keywords |= {*operational.NAMES} if command in ("train", "launch", "sweep") else set()
-            keywords |= {new for x in ALIASES for old, new in x.items() if old in keywords}
             known = helps[command] + (helps["train"] if "--" in arguments else "")
             unknown += [
                 f"{page}: jaxdist {command} {option}"

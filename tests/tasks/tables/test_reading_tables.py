@@ -329,12 +329,10 @@ def test_a_decimal_comma_is_not_taken_for_names_of_rows(tmp_path):
     ("encoding", "town"),
     [("cp1257", "Rīga"), ("cp1252", "New\u00a0York"), ("cp1250", "Köln\n5,Łódź")],
 )
-def test_the_right_code_page_is_among_the_first(tmp_path, encoding, town):
+def test_a_code_page_that_is_not_certain_is_asked_for(tmp_path, encoding, town):
     (tmp_path / "a.csv").write_text(f"rating,town\n5,{town}\n", encoding)
-    with pytest.raises(jd.Refused) as error:
+    with pytest.raises(jd.Refused, match="line 2 is not in UTF-8"):
         files.read(tmp_path / "a.csv", ["rating"])
-    first = str(error.value).split("encoding=")[1:4]
-    assert any(x.startswith(repr(encoding)) and town[-4:] in x for x in first)
 
 
 def test_files_that_systems_put_next_to_tables_are_ignored(tmp_path):
