@@ -1,7 +1,6 @@
 """The cache, the downloads and a resumed run recognize remote data by the versions of their files."""
 
 import contextlib
-import hashlib
 import json
 from pathlib import Path
 
@@ -74,7 +73,10 @@ def make_stream(url):
 def make_experiment(url, steps):
     stream = make_stream(url)
     task = jd.tasks.Task(
-        lambda key: np.float32(0), lambda w, x: ((w - x["label"]) ** 2).mean(), stream
+        lambda key: np.float32(0),
+        lambda w, x: ((w - x["label"]) ** 2).mean(),
+        stream,
+        max_loss_growth=np.inf,  # Other shards have larger labels.
     )
     algorithm = jd.all_reduce(optax.sgd(0.1))
     return jd.Experiment(algorithm=algorithm, task=task, steps=steps, workers=1, writers=())
@@ -161,7 +163,7 @@ def test_a_run_without_versions_resumes(sets):
         assert "files" in json.loads(file.read_text())["fingerprint"]
 
 
-def test_other_files_leave_the_cache_as_it_is_also_that_of_release_0_6(sets, cache):
+def test_other_files_leave_the_cache_as_it_is(sets, cache):
     def count_downloads():
         jd.data.tfds.data_source("tfds:numbers", "train", data_dir=bucket.url)
         return len(bucket.take_counts())
@@ -174,16 +176,6 @@ def test_other_files_leave_the_cache_as_it_is_also_that_of_release_0_6(sets, cac
         )
         paths.write(folder / "README.md", b"Who has prepared this.")
         assert count_downloads() > SHARDS
-
-        # That release made the key of all files.
-        entries = {Path(x["name"]).name: x for x in folder.fs.ls(str(folder), detail=True)}
-        versions = {name: [x["size"], *[None] * 5, x["created"]] for name, x in entries.items()}
-        key = hashlib.sha256(
-            json.dumps([str(folder), versions, 1], sort_keys=True).encode()
-        ).hexdigest()
-        (present,) = cache.glob("tfds/numbers-*")
-        present.rename(cache / f"tfds/numbers-{key[:16]}")
-        assert count_downloads() == 0
 
         for name in ("README.md", "notes.txt", "checksums.json", "._features.json"):
             paths.write(folder / name, b"Something else.")

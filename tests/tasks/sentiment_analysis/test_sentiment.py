@@ -107,7 +107,9 @@ def test_options_named_in_messages_are_options_of_the_config(tmp_path, capsys, s
     for _ in range(3):
         if main.main(given) == 0:
             break
-        given += re.search(r"write (--[\w-]+) ([\w-]+)", capsys.readouterr().err).groups()
+        given += re.search(
+            r"(?:write|such as) (--[\w-]+) ([\w-]+)", capsys.readouterr().err
+        ).groups()
     assert given[-4:] == ["--encoding", "cp1252", "--missing", "unrated"]
     printed = capsys.readouterr().out
     assert "label: predicted, numbers, mean" in printed
