@@ -76,6 +76,7 @@ from .communication.reduction import robust as robust
 from .dp_sgd.settings import DPSGD as DPSGD
 from .errors import Refused as Refused
 from .execution import metrics as metrics
+from .execution.evaluator import EvaluationResult as EvaluationResult
 from .execution.execute import execute as execute
 from .execution.loss.mixed_precision import MixedPrecision as MixedPrecision
 from .execution.optax_loop import as_optax as as_optax
@@ -83,7 +84,6 @@ from .execution.options import Execution as Execution
 from .execution.replay import Replay as Replay
 from .execution.resize import resize as resize
 from .execution.sharding.device_order import make_mesh as make_mesh
-from .execution.trainer import EvaluationResult as EvaluationResult
 from .execution.trainer import Trainer as Trainer
 from .plan import targets as targets
 from .run import options as options

@@ -78,6 +78,8 @@ jobs:
         with:
           python-version: "3.13"
       - run: pip install '.[test]'
+      # This ignores the upper bound on JAX, to show when it can be raised.
+      - run: pip install --upgrade jax flax
       - run: python -m pytest -n 2
       - run: .ci/notebooks
         if: ${{ !cancelled() }}

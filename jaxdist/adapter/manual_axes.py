@@ -1,6 +1,6 @@
-"""Lets layers of Flax and Equinox that were not written for `jax.shard_map` run inside a step.
+"""Lets layers of Flax and Equinox that were not written for a mesh or for `jax.shard_map` run inside a step.
 
-Three public functions are wrapped while a model is traced. Calls that work without them are unchanged.
+A few public functions are wrapped while a model is traced. Calls that work without them are unchanged.
 """
 
 import contextlib
@@ -17,7 +17,12 @@ from jaxdist.utils import patches
 @contextlib.contextmanager
 def patch_libraries() -> Iterator[None]:
     """The context in which a user's model is traced."""
-    replacements = [(jax.sharding, "auto_axes", _auto_axes)]
+    replacements = []
+    if jax.sharding.get_abstract_mesh().manual_axes:
+        replacements.append((jax.sharding, "auto_axes", _auto_axes))
+    linen = sys.modules.get("flax.linen")
+    if linen is not None:
+        replacements.append((linen.Partitioned, "unbox", _unbox))
     equinox_nn = sys.modules.get("equinox.nn")
     if equinox_nn is not None:
         replacements.append((equinox_nn.State, "set", _set_state))
@@ -37,6 +42,13 @@ def _auto_axes(original: Any, *args: Any, axes: Any = None, **options: Any) -> A
     if axes is None and mesh.manual_axes:
         axes = tuple(name for name in mesh.axis_names if name not in mesh.manual_axes)
     return original(*args, axes=axes, **options)
+
+
+@patches.wrapper
+def _unbox(original: Any, box: Any, apply_constraint: bool = True) -> Any:
+    """Under a mesh, Linen's `DenseGeneral` constrains its flat kernel by the axes of the whole one."""
+    fits = len(box.names) <= getattr(box.value, "ndim", len(box.names))
+    return original(box, apply_constraint and fits)
 
 
 @patches.wrapper

@@ -17,7 +17,7 @@ from jaxdist import models, tasks, worker
 from jaxdist.algorithms.synchronous.all_reduce import all_reduce
 from jaxdist.execution.execute import execute
 from jaxdist.execution.loss.mixed_precision import MixedPrecision
-from jaxdist.execution.sharding.device_order import make_mesh
+from jaxdist.execution.sharding.device_order import make_default_mesh, make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.jaxprs.attention_kernels import kernels
 from jaxdist.models.attention import BLOCK, attend
@@ -26,6 +26,7 @@ from jaxdist.run.evaluation.eval_step import Measure
 from jaxdist.run.evaluation.evaluate import measures_of
 from jaxdist.run.evaluation.row_meshes import view_on
 from jaxdist.run.metrics.throughput import attention_of
+from jaxdist.utils import any_mesh
 
 # Rounding to bfloat16 gives relative errors below 0.01, and a wrong mask gives far larger ones.
 TOLERANCE = 0.05
@@ -73,8 +74,12 @@ def _with_gradients(function: Callable[..., jax.Array], drawn: jax.Array) -> lis
     return [result, *pullback(cotangent)]
 
 
-def llama(*, workers: int, fsdp: int = 1, dtype: Any = jnp.bfloat16) -> Comparison:
+def llama(
+    *, workers: int, fsdp: int = 1, dtype: Any = jnp.bfloat16, is_global: bool = False
+) -> Comparison:
     """Trains and evaluates a Llama on packed rows in 16 bits, and compares it with a loop on one device.
+
+    With `is_global`, the rows of all workers are one batch, on a mesh like that of `jax.make_mesh`.
 
     Raises:
       RuntimeError: the evaluation has another kernel than the step.
@@ -93,23 +98,26 @@ def llama(*, workers: int, fsdp: int = 1, dtype: Any = jnp.bfloat16) -> Comparis
         lambda path, x: draw(path[-1].key == "scale", 0.07, x.shape).astype(np.float32),
         jax.eval_shape(task.init, jax.random.key(0)),
     )
-    options: Any = {}
+    options: Any = {"workers": workers}
+    if is_global:
+        options = {"mesh": any_mesh.explicit(make_default_mesh("data"))}
     if fsdp > 1:
         mesh = make_mesh((workers, fsdp), (worker.AXIS, "fsdp"))
-        options = {"mesh": mesh, "sharding": models.gpt_sharding(fsdp=fsdp)}
+        options |= {"mesh": mesh, "sharding": models.gpt_sharding(fsdp=fsdp)}
     if dtype == jnp.float16:
         options["compute_dtype"] = MixedPrecision(dtype, loss_scale=LOSS_SCALE)
-    trainer = execute(
-        all_reduce(optax.sgd(LEARNING_RATE)), task.loss_fn, workers=workers, **options
-    )
+    trainer = execute(all_reduce(optax.sgd(LEARNING_RATE)), task.loss_fn, **options)
     state = trainer.init(start)
     for batch in batches:
-        state, _ = trainer.step(state, batch)
+        state, _ = trainer.step(state, jax.tree.map(np.concatenate, batch) if is_global else batch)
     (held_out,) = task.evaluations["test"].batches()
     readout, kernel = trainer.readout(state), attention_of(trainer, start, batches[0])
-    loss = _test_loss(
-        measures_of(task.evaluations, trainer, seed=0)["test"], readout, held_out, kernel
-    )
+    if is_global:
+        result = trainer.evaluate(state, partial(_call_loss, task.loss_fn), held_out)
+        loss = float(result.readout)
+    else:
+        measure = measures_of(task.evaluations, trainer, seed=0)["test"]
+        loss = _test_loss(measure, readout, held_out, kernel)
     whole = jax.jit(lambda x: x, out_shardings=NamedSharding(trainer.mesh, PartitionSpec()))
     expected, expected_loss, loss_before = _reference(model, start, batches, held_out)
     # The changes are compared, because the values would be close without any training.
@@ -120,6 +128,10 @@ def llama(*, workers: int, fsdp: int = 1, dtype: Any = jnp.bfloat16) -> Comparis
     of_update = float(_relative_error(end - begin, expected_end - begin))
     of_loss = abs((loss - expected_loss) / (loss_before - expected_loss))
     return Comparison(float(np.max([of_update, of_loss])), kernel)
+
+
+def _call_loss(loss_fn: Callable[..., Any], params: Any, batch: Any) -> jax.Array:
+    return loss_fn(params, {"tokens": batch["tokens"]}, jax.random.key(0))[0]
 
 
 def _test_loss(measure: Measure, readout: Any, batch: Any, kernel: str) -> float:

@@ -71,6 +71,10 @@ def _language_model() -> Iterator[Check]:
     yield "Llama, 2 per device", lambda: _like_xla(doctor_llama.llama(workers=2 * count))
     in_float16 = partial(doctor_llama.llama, workers=count, dtype=jnp.float16)
     yield "Llama in float16", lambda: _like_xla(in_float16())
+    yield (
+        "Llama, global batches",
+        lambda: _like_xla(doctor_llama.llama(workers=count, is_global=True)),
+    )
     if count == 1:
         yield "Llama with FSDP", lambda: f"{NOT_TRIED}: there is one device"
         return

@@ -1,5 +1,6 @@
 """Calls the jitted step with little work on the host, and limits the steps in flight on CPUs."""
 
+from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any
 
@@ -10,6 +11,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.execution import debug_nans, flat_state, frozen, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.page_advisor import PageAdvisor
+from jaxdist.execution.sharding.global_batches import enter_layout
 from jaxdist.execution.sharding.placement import (
     call_from_host,
 )
@@ -18,6 +20,7 @@ from jaxdist.processes import huge_pages
 from jaxdist.type_aliases import PyTree
 
 Metrics = dict[str, Any]
+Step = Callable[[State, PyTree], tuple[State, Metrics]]
 
 # XLA on CPU aborts the process if more than 32 steps with a collective are in flight. Waiting costs host
 # time, so every 8 steps the host waits for the 8 steps before those.
@@ -60,12 +63,18 @@ class StepDispatcher:
         """Starts one step, or with `leading=1` a scan of steps, on arguments that have been checked."""
         if debug_nans.is_requested(state):
             step = _choose_program(programs, state, leading=0)
-            return debug_nans.run_checked(
-                self._spec, self._mesh, step, state, batch, leading=leading
-            )
+            with enter_layout(self._spec, batch, leading=leading):
+                return debug_nans.run_checked(
+                    self._spec,
+                    self._mesh,
+                    self._keep_to_one_mesh(step),
+                    state,
+                    batch,
+                    leading=leading,
+                )
 
         def call_program(state: State, batch: PyTree) -> tuple[State, Metrics]:
-            compiled = _choose_program(programs, state, leading=leading)
+            compiled = self._keep_to_one_mesh(_choose_program(programs, state, leading=leading))
             if on_host:
                 compiled = partial(call_from_host, compiled)
             if self._page_advisor is None:
@@ -77,6 +86,18 @@ class StepDispatcher:
         if self._is_on_cpu and self._mesh.size > 1:
             self._wait_for_older_steps(metrics)
         return state, metrics
+
+    def _keep_to_one_mesh(self, step: Step) -> Step:
+        """Moves the step number around a program that must not name the user's explicit mesh."""
+        user = self._spec.axes.user
+        if user is None or user.is_inner or not user.mesh.explicit_axes:
+            return step
+
+        def call(state: State, batch: PyTree) -> tuple[State, Metrics]:
+            state, metrics = step(user.move_step_back(state), batch)
+            return user.move_step(state), metrics
+
+        return call
 
     def _wait_for_older_steps(self, metrics: Metrics) -> None:
         """Records a step that was just dispatched, and waits if too many are in flight."""

@@ -41,7 +41,7 @@ class SameFunction:
 
 def as_static_function(
     function: Callable[..., Any], *args: Any, axes: WorkerAxes | None = None
-) -> Callable[..., Any]:
+) -> SameFunction:
     """Wraps a function as a static argument of `jax.jit`, which then compiles once for equal functions.
 
     Args:
@@ -60,7 +60,7 @@ def as_static_function(
     False
     """
     if not isinstance(function, jax.stages.Wrapped):
-        return _trace(function, axes, args)
+        return _trace(function, axes, jax.tree.map(_without_explicit_type, args))
 
     leaves, structure = jax.tree.flatten(args)
     leaf_types = tuple((np.shape(x), jax.numpy.result_type(x)) for x in leaves)
@@ -87,6 +87,11 @@ def _trace(
     constants = tuple(walk_constants(traced))
     key = str(traced), jax.tree.structure(shapes), tuple(map(_constant_key, constants))
     return SameFunction(key, function, constants)
+
+
+def _without_explicit_type(x: Any) -> Any:
+    is_typed = isinstance(x, jax.Array) and jax.typeof(x).sharding.mesh.explicit_axes
+    return jax.ShapeDtypeStruct(x.shape, x.dtype) if is_typed else x
 
 
 def _constant_key(x: Any) -> Any:

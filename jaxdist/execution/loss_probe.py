@@ -12,7 +12,6 @@ from jax.sharding import Mesh
 from jaxdist.algorithms.base import State
 from jaxdist.execution import program
 from jaxdist.execution.sharding.global_batches import give_to_workers
-from jaxdist.execution.sharding.placement import list_shardings
 from jaxdist.execution.step import prepare_loss, step_key
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import PyTree
@@ -44,7 +43,7 @@ def probe_workers(
 
     @jax.jit
     def probe_loss(state: State, batch: PyTree) -> jax.Array:
-        batch = give_to_workers(spec, batch, list_shardings(sample.batch), leading=sample.leading)
+        batch = give_to_workers(spec, batch, leading=sample.leading)
         if sample.leading:
             batch = jax.tree.map(lambda x: x[0], batch)
         in_axes = program.STATE_AXES, 0 if spec.axes.is_mapped else None

@@ -23,12 +23,12 @@ from jaxdist.execution import program, step
 from jaxdist.execution.loss import batch_axes
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.sharding import state_sharding
-from jaxdist.execution.sharding.global_batches import move_to_inner_mesh, split_among_workers
+from jaxdist.execution.sharding.global_batches import constrain_to_layout, split_among_workers
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.jaxprs import non_finite
 from jaxdist.jaxprs.non_finite import Tracked
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.utils import patches
+from jaxdist.utils import any_mesh, patches
 from jaxdist.utils.arguments import is_count
 from jaxdist.utils.keys import is_key
 from jaxdist.utils.result_warnings import ignore_warnings
@@ -83,7 +83,7 @@ class Replayer:
 
     def __init__(self, spec: StepSpec, mesh: Mesh, state: State, batch: PyTree) -> None:
         self._spec = spec
-        self._mesh = mesh
+        self._mesh = any_mesh.automatic(mesh)
         self._state = state
         self._batch = batch
         self._is_spread = bool(state_sharding.model_axes(mesh))
@@ -197,7 +197,7 @@ def _select_arguments(
         return workers.vary((weights.trained, inputs, key))
 
     if spec.axes.has_global_batches:
-        batch = split_among_workers(spec, move_to_inner_mesh(spec, batch))
+        batch = split_among_workers(spec, constrain_to_layout(spec, batch))
     over_workers = program.make_worker_map(spec, mesh)(make_arguments, (program.STATE_AXES, 0), 0)
     return jax.tree.map(lambda x: x[worker], over_workers(state, batch))
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import numpy as np
@@ -18,15 +18,16 @@ from jaxdist.execution import detectors, frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.trainer_checks import TrainerChecks
 from jaxdist.execution.dispatcher import Metrics, StepDispatcher
+from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
-from jaxdist.execution.jit_cache_key import as_static_function
-from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.loss_probe import Sample
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
 from jaxdist.execution.sharding.annotations import Annotations, replicated_note
 from jaxdist.execution.sharding.batch_placer import BatchPlacer
+from jaxdist.execution.sharding.constraints import constrain
+from jaxdist.execution.sharding.global_batches import enter_layout
 from jaxdist.execution.sharding.placement import (
     batch_layout,
     local_workers,
@@ -39,18 +40,6 @@ from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
-
-
-class EvaluationResult(NamedTuple):
-    """A metric of the readout and of each worker's model.
-
-    Attributes:
-      readout: the metric at `trainer.readout(state)`.
-      workers: the metric at `trainer.evaluated_at(state)`; leaves `[workers, ...]`.
-    """
-
-    readout: PyTree
-    workers: PyTree
 
 
 @dataclass(init=False, eq=False, repr=False)
@@ -83,15 +72,16 @@ class Trainer:
         self.programs = programs
         if spec.axes.user is not None:
             mesh = spec.axes.user.inner
-        self.inner_mesh = mesh  # It has the axis "worker", and holds the state.
+        self.inner_mesh = mesh  # It holds the state.
 
         # Until its first state, a trainer without a mesh of the user's can be built again on the model's.
         self._build_on_mesh = build_on_mesh
-        self._is_spread = bool(state_sharding.model_axes(mesh))
+        self._is_spread = program.is_pinned(mesh)
         self._notes_layouts = self._is_spread or spec.axes.user is not None
         self._checks = TrainerChecks(spec, mesh, programs)
         self._placer = BatchPlacer(spec, mesh)
         self._dispatcher = StepDispatcher(spec, mesh)
+        self._evaluator = Evaluator(spec, mesh, programs)
         self._total_bytes = TotalBytes()
         # The layouts of batches that go to the jitted step as they are, and whether these are on the host.
         self._ready_layouts: dict[Any, bool] = {}
@@ -152,7 +142,7 @@ class Trainer:
             pinned = _leaf_shardings(self._abstract_state(shapes, annotated))
         state = self.programs.start(pinned, jax.tree.map(put_global, params, shardings))
         # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
-        return jax.block_until_ready(state)
+        return jax.block_until_ready(self._move_step(state))
 
     def _take_mesh_of(self, params: Params | TracedParams) -> None:
         """Moves a trainer that has no mesh of the user's to the one on which its first model is placed."""
@@ -199,16 +189,19 @@ class Trainer:
     def _init_in_place(self, params: TracedParams) -> State:
         """The initial state, made by one program together with the parameters."""
         self._checks.check_close("the function that makes params: number", params.inputs)
-        pinned = _leaf_shardings(self.abstract_state(params))
+        shapes = self.abstract_state(params)
+        pinned = _leaf_shardings(shapes)
         annotated = self._annotate(params.shapes)
         shardings = program.param_shardings(self.spec, self.inner_mesh, params.shapes, annotated)
 
         def start(*constants: Any) -> State:
-            model = jax.lax.with_sharding_constraint(params.make(*constants), shardings)
+            model = jax.tree.map(constrain, params.make(*constants), shardings)
             return self.programs.start(pinned, model)
 
         constants = sharded_init.put_constants(params.constants, self.mesh)
-        return jax.block_until_ready(jax.jit(start)(*constants))  # as in `init`
+        # Without constants, only the shardings of the results name the devices.
+        state = jax.jit(start, out_shardings=jax.tree.map(lambda x: x.sharding, shapes))(*constants)
+        return jax.block_until_ready(self._move_step(state))  # as in `init`
 
     def _init_sharing(self, params: Params | TracedParams) -> State:
         """The initial state around the frozen arrays of these parameters."""
@@ -224,7 +217,7 @@ class Trainer:
 
         # The program would copy the frozen arrays if it returned them.
         state = jax.jit(lambda model: with_frozen(start(model), {}))(model)
-        return jax.block_until_ready(with_frozen(state, frozen_arrays))
+        return jax.block_until_ready(self._move_step(with_frozen(state, frozen_arrays)))
 
     @under_any_mesh
     def abstract_state(self, params: Params | Callable[[], Params]) -> State:
@@ -305,10 +298,12 @@ class Trainer:
         with silence_loss():
             self.check(state, batch)
 
-        replayer = Replayer(self.spec, self.inner_mesh, state, self.put_batch(batch))
-        if worker is None:
-            worker = replayer.find_diverged_worker() or 0
-        return replayer.replay(worker)
+        batch = self._placer.put(self._as_arrays(batch, 0), leading=0, for_step=True)
+        with enter_layout(self.spec, batch, leading=0):
+            replayer = Replayer(self.spec, self.inner_mesh, self._move_step_back(state), batch)
+            if worker is None:
+                worker = replayer.find_diverged_worker() or 0
+            return replayer.replay(worker)
 
     @under_any_mesh
     def check(self, state: State, batch: PyTree, *, leading: int = 0) -> None:
@@ -327,7 +322,8 @@ class Trainer:
     def _check_step(self, state: State, batch: PyTree, leading: int) -> None:
         self._adopt_layouts(state)
         shapes = self._placer.find_worker_shapes(batch, leading=leading)
-        self._checks.check_step_once(state, shapes, leading=leading)
+        with enter_layout(self.spec, batch, leading=leading):
+            self._checks.check_step_once(state, shapes, leading=leading)
 
     @under_any_mesh
     def gradient_at(self, state: State) -> Params:
@@ -359,6 +355,15 @@ class Trainer:
             model = self.spec.axes.user.move_model(model, self.spec.axes.layouts)
         return merge(model)
 
+    def _move_step(self, state: State) -> State:
+        """Gives the user a state from a program that must not name the user's mesh."""
+        user = self.spec.axes.user
+        return state if user is None or user.is_inner else user.move_step(state)
+
+    def _move_step_back(self, state: State) -> State:
+        user = self.spec.axes.user
+        return state if user is None else user.move_step_back(state)
+
     def _to_user_mesh(self, tree: PyTree) -> PyTree:
         user = self.spec.axes.user
         return tree if user is None else user.move(tree)
@@ -383,16 +388,8 @@ class Trainer:
 
         checks.check_state(state)
         self._adopt_layouts(state)
-        batch = self._placer.put_shared(batch)
-
-        params = self.programs.readout(state)
-        with self.spec.axes.enter_user_mesh():
-            metric = as_static_function(metric, params, batch, axes=self.spec.axes)
-        result = EvaluationResult(
-            readout=self.programs.metric_of_readout(metric, params, batch),
-            workers=self.programs.metric_of_workers(metric, state, batch),
-        )
-        return self._to_user_mesh(declared_metrics.unwrap(result))
+        result = self._evaluator.evaluate(self._move_step_back(state), metric, batch)
+        return self._to_user_mesh(result)
 
     @under_any_mesh
     def lower(self, params: Params, batch: PyTree) -> Any:
@@ -410,11 +407,14 @@ class Trainer:
         batch = self._as_arrays(batch, 0)
         worker_shapes = self._placer.find_worker_shapes(batch, leading=0)
         self._checks.check_batch(worker_shapes, leading=0)
-        self._checks.check_loss(state, worker_shapes, leading=0)
+        with enter_layout(self.spec, batch, leading=0):
+            self._checks.check_loss(state, worker_shapes, leading=0)
 
         shapes = jax.eval_shape(lambda tree: tree, batch)
-        shardings = self._placer.make_shardings(batch, leading=0)
-        return self.compiled.lower(state, program.with_shardings(shapes, shardings))
+        shardings = self._placer.make_shardings(batch, leading=0, for_step=True)
+        return self.compiled.lower(
+            self._move_step_back(state), program.with_shardings(shapes, shardings)
+        )
 
     @under_any_mesh
     def bytes_sent(self, state: State) -> int | None:
@@ -434,7 +434,7 @@ class Trainer:
 
         On a single device `step` compiles once for such batches and once for those of NumPy arrays.
         """
-        return self._placer.put(self._as_arrays(batch, leading), leading=leading)
+        return self._placer.put(self._as_arrays(batch, leading), leading=leading, for_step=False)
 
     @cached_property
     def local_workers(self) -> tuple[int, ...]:
@@ -464,7 +464,7 @@ class Trainer:
             is_numpy = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))
             on_host = is_numpy and self.inner_mesh.size == 1
             if not on_host:
-                batch = self._placer.put(batch, leading=leading)
+                batch = self._placer.put(batch, leading=leading, for_step=True)
             if batch is original_batch:
                 self._ready_layouts[layout] = on_host
             # A run knows whether its code is new, and measures before its first step.
@@ -491,8 +491,9 @@ def measure_split(
     Every process has to call this. With `is_compared`, a batch that is not split is measured too.
     """
     shapes = trainer._placer.find_worker_shapes(batch, leading=leading)
-    sample = Sample(state, batch, leading)
-    return trainer._checks.measure(sample, shapes, is_compared=is_compared)
+    sample = Sample(trainer._move_step_back(state), batch, leading)
+    with enter_layout(trainer.spec, batch, leading=leading):
+        return trainer._checks.measure(sample, shapes, is_compared=is_compared)
 
 
 def warn_of_split(trainer: Trainer, state: State, batch: PyTree, *, leading: int = 0) -> None:

@@ -20,7 +20,7 @@ OBSTACLES = {
     "requested": 'the model has attention="xla"',
     "symbolic": "the batch size is symbolic",
     "no_mesh": "it is traced without a mesh",
-    "axes": "the mesh has explicit axes, or others than worker, fsdp and model",
+    "axes": "the mesh has explicit axes, or outside a trainer others than fsdp and model",
     "short": "rows of fewer than 512 positions need none",
     "tpu_dtype": "the Splash kernel needs bfloat16 or float32",
     "not_16_bits": "cuDNN needs 16-bit numbers; compute in bfloat16",

@@ -5,7 +5,7 @@ arXiv:2205.14135
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Literal
 
@@ -186,8 +186,8 @@ def _spread() -> set[str]:
 
 
 def _has_known_axes() -> bool:
-    """Whether every mesh axis splits the examples or the heads."""
-    return _spread() <= {*layout.get_example_axes().names, "model"}
+    """Whether each mesh axis is known to split the examples or not. A trainer knows that of any name."""
+    return bool(layout.axes()) or _spread() <= {*layout.get_example_axes().names, "model"}
 
 
 def _is_per_device() -> bool:
@@ -224,14 +224,27 @@ def _on_mapped_shards(kernel: Any) -> Any:
     return folded
 
 
+def _choose_head_axes(sizes: Mapping[str, int], heads: int) -> tuple[str, ...]:
+    """Those of some mesh axes that can share the heads.
+
+    >>> _choose_head_axes({"time": 3, "tensor": 2, "expert": 4}, 4)
+    ('tensor',)
+    """
+    chosen = []
+    for axis, size in sizes.items():
+        if axis not in layout.get_example_axes().names and heads % size == 0:
+            chosen.append(axis)
+            heads //= size
+    return tuple(chosen)
+
+
 def _on_shards(kernel: Any, given: tuple[jax.Array, ...]) -> Any:
     mesh = jax.sharding.get_abstract_mesh()
-    sizes = {axis: mesh.shape[axis] for axis in _spread()}
+    sizes = {axis: size for axis, size in mesh.shape.items() if axis in _spread()}
     count, _, heads, _ = given[1].shape
     example_axes = layout.padded_example_axes(sizes, count)
-    splits_heads = "model" in sizes and "model" not in example_axes and heads % sizes["model"] == 0
-    head_axis = "model" if splits_heads else None
-    names = [example_axes, None, head_axis, None]
+    head_axes = _choose_head_axes(sizes, heads)
+    names = [example_axes, None, head_axes, None]
     specs = tuple(PartitionSpec(*names[: x.ndim]) for x in given)
     sharded = jax.shard_map(
         kernel, in_specs=specs, out_specs=specs[0], axis_names={*mesh.auto_axes}, check_vma=False

@@ -1,11 +1,11 @@
 """Lets public functions run inside `jax.set_mesh` of any mesh, with automatic or explicit axes."""
 
+import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
 import jax
-import numpy as np
 from jax.core import Tracer
 from jax.sharding import (
     AbstractMesh,
@@ -20,6 +20,7 @@ from jaxdist.utils import compat
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_KEEPS_DEVICES = jax.make_user_context(False)
 
 
 def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
@@ -41,9 +42,13 @@ def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
             return function(*args, **given)
         with _no_mesh():
             result = function(*args, **given)
-        return jax.tree.map(_usable, result, is_leaf=lambda x: hasattr(x, "stays_on_its_mesh"))
+        return jax.tree.map(_usable, result, is_leaf=_stays_on_its_mesh)
 
     return call
+
+
+def _stays_on_its_mesh(x: Any) -> bool:
+    return hasattr(type(x), "stays_on_its_mesh")  # A user's own `__getattr__` may raise any error.
 
 
 def find_current_mesh() -> Mesh | None:
@@ -56,11 +61,20 @@ def find_current_mesh() -> Mesh | None:
     return resources.env.physical_mesh
 
 
-def _no_mesh() -> Any:
-    try:
-        return jax.set_mesh(None)
-    except ValueError:  # in a function that is being traced
-        return tracing_without_mesh()
+@contextlib.contextmanager
+def _no_mesh() -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(jax.set_mesh(None))
+        except ValueError:  # in a function that is being traced
+            stack.enter_context(tracing_without_mesh())
+            stack.enter_context(_KEEPS_DEVICES(True))
+        yield
+
+
+def has_hidden_mesh() -> bool:
+    """Whether the user's own `jit` is being traced under a mesh, with which JAX will lower it."""
+    return _KEEPS_DEVICES.value
 
 
 def tracing_without_mesh() -> Any:
@@ -76,7 +90,7 @@ def _usable(x: Any) -> Any:
     where = x.sharding
     if getattr(where, "mesh", None) == mesh:
         return x
-    if AxisType.Explicit not in mesh.axis_types and where.device_set == {*mesh.devices.flat}:
+    if AxisType.Explicit not in mesh.axis_types and _has_devices(mesh, where):
         return x
     if x.is_fully_replicated:
         return jax.device_put(x, NamedSharding(mesh, PartitionSpec()))
@@ -85,16 +99,28 @@ def _usable(x: Any) -> Any:
     return x
 
 
+def _has_devices(mesh: Mesh, where: jax.sharding.Sharding) -> bool:
+    """Whether a mesh has the devices of a sharding, and in their order if that has a mesh too."""
+    if isinstance(where, NamedSharding) and isinstance(where.mesh, Mesh):
+        return [*where.mesh.devices.flat] == [*mesh.devices.flat]
+    return where.device_set == {*mesh.devices.flat}
+
+
 def _has_axes(mesh: Mesh, where: NamedSharding) -> bool:
     """Whether a mesh has the devices of a sharding, and the axes that it uses."""
     axes = jax.tree.leaves([*where.spec])
     same = all(mesh.shape.get(axis) == where.mesh.shape[axis] for axis in axes)
-    return same and np.ravel(getattr(where.mesh, "devices", ())).tolist() == [*mesh.devices.flat]
+    return same and where.device_set == {*mesh.devices.flat}
 
 
 def automatic(mesh: Mesh) -> Mesh:
     """The same mesh with automatic axes: `shard_map` rejects ordinary arrays on explicit ones."""
     return Mesh(mesh.devices, mesh.axis_names, axis_types=(AxisType.Auto,) * len(mesh.axis_names))
+
+
+def to_abstract_automatic(mesh: Mesh | AbstractMesh) -> AbstractMesh:
+    """`automatic`, without devices."""
+    return mesh.abstract_mesh.update_axis_types(dict.fromkeys(mesh.axis_names, AxisType.Auto))
 
 
 def explicit(mesh: Mesh) -> Mesh:

@@ -12,6 +12,7 @@ NOT_EXPLICIT = "of type Auto or Manual"
 NO_AXIS = "is not found in mesh"
 AXIS_NAME = r"Resource axis: (\w+)"
 OTHER_MESH = "(?i)context mesh .* should match the mesh"
+OTHER_TYPES = "(?i)context mesh .* should match the (aval )?mesh"
 NO_MESH_FOR_VARIABLE = f"An auto mesh context|{NO_AXIS}"
 CLOSURE_CONVERSION = "Closure-converted function"
 

@@ -58,7 +58,7 @@ def test_a_wrong_result_and_an_error_fail_their_own_checks(monkeypatch, capsys, 
     monkeypatch.setattr(
         doctor_llama,
         "llama",
-        lambda workers, fsdp=1, dtype=None: doctor_llama.Comparison(errors[workers, fsdp], ""),
+        lambda workers, fsdp=1, **_: doctor_llama.Comparison(errors[workers, fsdp], ""),
     )
     (tmp_path / "file").touch()
     assert main.main(["doctor", "--train", "--checkpoints", str(tmp_path / "file" / "x")]) == 1
@@ -95,6 +95,7 @@ CHECKS = {
     "attention": doctor_llama.attention,
     "two workers on a device": lambda: doctor_llama.llama(workers=16),
     "fsdp": lambda: doctor_llama.llama(workers=4, fsdp=2),
+    "global batches": lambda: doctor_llama.llama(workers=8, is_global=True),
     "float16": lambda: doctor_llama.llama(workers=8, dtype=jnp.float16),
 }
 

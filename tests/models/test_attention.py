@@ -78,7 +78,7 @@ def gradient_of_gpt(*, axes=(), workers=2, length=512, **fields):
             ({}, 2),  # forward and backward
             ({"workers": 4, "remat": True}, 3),
             ({"axes": ("fsdp", "model"), "workers": 4}, 2),
-            ({"axes": ("of_the_user",)}, 0),  # which XLA splits as it likes
+            ({"axes": ("of_the_user",)}, 2),
             ({"length": 256}, 0),
             ({"attention": "xla"}, 0),
         ],

@@ -8,6 +8,7 @@ import numpy as np
 
 from jaxdist.adapter.annotations import collect_axes
 from jaxdist.execution.detectors.findings import Finding, TracedStep
+from jaxdist.execution.sharding.batch_layouts import get_layout
 from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import is_literal, walk_equations
 
@@ -53,9 +54,10 @@ def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
 def find_idle_axes(step: TracedStep) -> Iterator[Finding]:
     """Finds mesh axes that a batch placed by the user leaves without any work."""
     axes = step.spec.axes
-    if axes.user is None or not axes.placed_axes:
+    layout = get_layout()
+    if axes.user is None or not layout.example_axes:
         return
-    used = {name for spec in axes.batch_specs for name in collect_axes(spec)}
+    used = {name for spec in layout.specs for name in collect_axes(spec)}
     sizes = axes.user.inner.shape
     idle = [name for name in axes.example_axes.free if sizes.get(name, 1) > 1 and name not in used]
     if idle and not any(
@@ -63,7 +65,7 @@ def find_idle_axes(step: TracedStep) -> Iterator[Finding]:
     ):
         yield Finding(
             f"neither the parameters nor the batch are split along the mesh axes {idle}, whose devices all "
-            f"compute the same; place the examples with P({(*axes.placed_axes, *idle)}), or pass the batch "
-            "from the host",
+            f"compute the same; place the examples with P({(*layout.example_axes, *idle)}), or pass the "
+            "batch from the host",
             affects_result=False,
         )

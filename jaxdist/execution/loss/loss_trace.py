@@ -62,8 +62,12 @@ def trace_loss(
             _check_aux(name, {k: x for k, x in result[1].items() if k != UPDATED})
         return result
 
-    with _without_communication(name):
-        program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
+    try:
+        with _without_communication(name):
+            program, result = jax.make_jaxpr(checked_loss, return_shape=True)(weights, inputs, key)
+    except Exception as error:
+        _remove_own_frames(error)
+        raise
     return LossTrace(name, program, result)
 
 
@@ -152,6 +156,18 @@ def _check_private(name: str, program: Any, aux: Any, weights: Weights, inputs: 
             "examples, such as the statistics of a BatchNorm: it would reach the readout without clipping or "
             "noise; use LayerNorm or GroupNorm, or freeze the statistics"
         )
+
+
+def _remove_own_frames(error: Exception) -> None:
+    """Removes the calls that lead to the loss from the traceback of its error, as JAX removes its own."""
+    if jax.config.values["jax_traceback_filtering"] == "off":
+        return
+    entry = error.__traceback__
+    while entry is not None:
+        is_own = entry.tb_frame.f_globals.get("__name__", "").startswith("jaxdist.execution.")
+        entry = entry.tb_next
+        if is_own and entry is not None:
+            error.__traceback__ = entry
 
 
 @contextlib.contextmanager

@@ -115,7 +115,7 @@ def wrap_loss(
 
     def call_with_model(params: Params, batch_and_step: tuple[PyTree, Any], key: jax.Array) -> Any:
         batch, step = batch_and_step
-        function = partial(call_loss, loss_fn, step=step)
+        function = partial(call_loss, loss_fn, step=step, takes_any_aux=axes.has_global_batches)
         if not isinstance(params, SplitModel):
             return _free_name_of_loss(_call(function, params, batch, key))
 
@@ -123,6 +123,9 @@ def wrap_loss(
         arrays = params.arrays
         model = layout.structure.merge(_reseed_streams(layout, arrays, key) if reseeds else arrays)
         holders = state_updates.find_nnx_holders(model)
+        _, _, mutable = params.parts()
+        if not holders and jax.tree.leaves(mutable):  # Its updates must come back in a dict.
+            function = partial(function, takes_any_aux=False)
         result = _call(function, model, batch, key)
         if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):
             return result
@@ -137,7 +140,7 @@ def wrap_loss(
 
     @wraps(loss_fn)
     def loss(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-        explicit = _in_context(call_with_model, partial(with_explicit_axes, axes, is_loss=True))
+        explicit = _in_context(call_with_model, partial(with_explicit_axes, axes))
         function = call_with_model if sees_mesh else _in_context(call_with_model, _without_mesh)
         return call_in_mesh(
             axes,

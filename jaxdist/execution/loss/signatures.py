@@ -15,8 +15,18 @@ from jaxdist.utils.arguments import check_function
 from jaxdist.utils.result_warnings import warn
 
 
-def call_loss(loss_fn: Callable[..., Any], model: Any, batch: PyTree, key: Any, step: Any) -> Any:
+def call_loss(
+    loss_fn: Callable[..., Any],
+    model: Any,
+    batch: PyTree,
+    key: Any,
+    step: Any,
+    *,
+    takes_any_aux: bool = False,
+) -> Any:
     """Calls a loss of any supported form. Unless its result is invalid, this returns a loss and a dict.
+
+    Without `takes_any_aux`, a pytree such as a dataclass is invalid, because it may be the model's new state.
 
     >>> call_loss(lambda w, x, step: jax.numpy.float32(w * x + step), 2, 3, key=None, step=4)
     (Array(10., dtype=float32), {})
@@ -29,7 +39,8 @@ def call_loss(loss_fn: Callable[..., Any], model: Any, batch: PyTree, key: Any, 
         return result
 
     loss, aux = result
-    if _is_arrays(aux):  # as in `return loss, logits`
+    is_other_tree = takes_any_aux and not isinstance(aux, Mapping | None)
+    if _is_arrays(aux) or (is_other_tree and _has_only_arrays(aux)):  # as in `return loss, logits`
         aux = {"aux": jax.tree.map(lambda x: Rows(x) if x.ndim else x, aux)}
     if not isinstance(aux, Mapping | None):
         return result
@@ -38,10 +49,14 @@ def call_loss(loss_fn: Callable[..., Any], model: Any, batch: PyTree, key: Any, 
 
 
 def _is_arrays(aux: Any) -> bool:
-    """Whether a value is an array, or nested tuples and lists of them. Any other may be a model's state."""
+    """Whether a value is an array, or nested tuples and lists of them."""
     if isinstance(aux, tuple | list):
         return all(x is None or _is_arrays(x) for x in aux)
     return isinstance(aux, jax.Array)
+
+
+def _has_only_arrays(aux: Any) -> bool:
+    return all(isinstance(x, jax.Array) for x in jax.tree.leaves(aux))
 
 
 def check_loss_signature(loss_fn: Any, *, of: str = "") -> None:

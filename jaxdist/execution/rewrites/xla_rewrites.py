@@ -11,8 +11,7 @@
 - A model's constraints on its activations leave the examples spread; see `spread_constraints`.
 - Slices of large bfloat16 arrays on CPU need no float32 copy; see `bfloat16_slices`.
 - cuDNN's attention is called shard by shard; see `sharded_cudnn`.
-- A `jax.pure_callback`, as in the error checks of diffrax, runs on each device of a worker with whole
-  arrays. JAX cannot partition it inside the `shard_map` over the workers.
+- Callbacks and `jax.debug.print` get whole arrays inside a worker; see `host_callbacks`.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_gradients`.
 - An exchange that does not need the gradient is tied to its scans; see `overlap_exchange`.
 - Each device of a worker orthogonalizes other matrices for Muon; see `newton_schulz`.
@@ -25,7 +24,7 @@ off, in case a new version of JAX breaks one.
 import math
 import os
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import jax
@@ -35,6 +34,7 @@ from jaxdist.execution.rewrites import (
     bfloat16_slices,
     cpu_convolutions,
     float32_sums,
+    host_callbacks,
     product_algorithms,
     separate_rounding,
     sharded_cudnn,
@@ -43,8 +43,6 @@ from jaxdist.execution.rewrites import (
 )
 from jaxdist.execution.rewrites.rewriter import Replacement, Rule
 from jaxdist.jaxprs import Primitive, primitives
-from jaxdist.jaxprs.editing import trace_equation
-from jaxdist.worker import layout
 from jaxdist.worker.scope import Layouts
 
 # This is the environment variable that switches the rewrites off.
@@ -94,7 +92,7 @@ def choose_rules(
     rules |= product_algorithms.choose_rules(device)
 
     if is_mapped:
-        rules[_find_callback_primitive()] = _call_on_each_device
+        rules |= host_callbacks.choose_rules()
     if is_mapped and (spread or not on_cpu):  # An automatic axis of size 1 needs it too.
         rules |= sharded_cudnn.choose_rules()
 
@@ -133,17 +131,6 @@ def _try_in_order(first: Rule, second: Rule) -> Rule:
 def _pass_layouts(rule: Rule, layouts: Callable[[], Layouts]) -> Rule:
     """Gives a rule the layouts of the parameters, which are only known when a step is traced."""
     return lambda params, *operands: rule(layouts(), params, *operands)
-
-
-@cache
-def _find_callback_primitive() -> Primitive:
-    return trace_equation(lambda: jax.pure_callback(tuple, ())).primitive
-
-
-def _call_on_each_device(params: dict[str, Any], *_: jax.ShapeDtypeStruct) -> Replacement | None:
-    if not jax.sharding.get_abstract_mesh().auto_axes:
-        return None
-    return layout.on_shards(partial(_find_callback_primitive().bind, **params), jax.P(), jax.P())
 
 
 def _merge_contracted_axes(params: dict[str, Any], *_: jax.ShapeDtypeStruct) -> Replacement | None:

@@ -17,6 +17,7 @@ from jaxdist.worker import AXIS
 
 # A mesh axis over which a state is sharded only while it is read; it does not count as an annotation.
 SPARE = "spare"
+HOST_MEMORY = "pinned_host"
 
 
 class Annotation(NamedTuple):
@@ -29,6 +30,7 @@ class Annotation(NamedTuple):
       lacking: the axes that the model names for it and the mesh does not have.
       is_type: whether `spec` belongs to the array's type on explicit axes. A sharding that XLA chose does
         not.
+      is_on_host: whether the user has put the array into the pinned memory of the host.
     """
 
     path: Name
@@ -36,6 +38,7 @@ class Annotation(NamedTuple):
     spec: PartitionSpec | None
     lacking: frozenset[str] = frozenset()
     is_type: bool = True
+    is_on_host: bool = False
 
 
 # One entry per parameter, the longest path first, so that the first match of a suffix is the longest.
@@ -75,6 +78,10 @@ def annotations(params: PyTree, user_specs: PyTree | None, axes: Collection[str]
                 f"{sorted(map(format_path, annotated))}; give a pytree of PartitionSpec like the parameters"
             )
         annotated[canonical[name]] = annotated[canonical[name]]._replace(spec=leaf.value)
+    for entry, x in list_entries(params):
+        if _is_on_host(x):
+            name = to_name(entry.path)
+            annotated[name] = annotated[name]._replace(is_on_host=True)
     return tuple(sorted(annotated.values(), key=lambda annotation: -len(annotation.path)))
 
 
@@ -98,7 +105,7 @@ def keep_placement(
     def keep(annotation: Annotation) -> Annotation:
         spec = placed.get(annotation.path, PartitionSpec())
         if collect_axes(spec) or (keeps_replicas and has_layout and annotation.spec is None):
-            return Annotation(annotation.path, annotation.shape, spec)
+            return annotation._replace(spec=spec, lacking=frozenset(), is_type=True)
         return annotation
 
     return tuple(map(keep, annotated))
@@ -125,6 +132,11 @@ def check_axes(name: str, spec: PartitionSpec, mesh: Mesh) -> None:
             f'add the axis, jd.make_mesh((4, 2), ("{AXIS}", "{unknown[0]}")), or keep the parameter whole '
             "with PartitionSpec() in sharding="
         )
+
+
+def _is_on_host(x: Any) -> bool:
+    sharding = None if isinstance(x, Tracer) else getattr(x, "sharding", None)
+    return getattr(sharding, "memory_kind", None) == HOST_MEMORY
 
 
 def _spec_of_array(x: Any) -> PartitionSpec | None:

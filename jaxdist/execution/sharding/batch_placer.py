@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.execution.checks import batch_checks
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.sharding import global_batches
+from jaxdist.execution.sharding.batch_layouts import BatchLayout
 from jaxdist.execution.sharding.placement import (
     Rows,
     batch_layout,
@@ -39,19 +40,19 @@ class BatchPlacer:
         if not self._spec.axes.has_global_batches:
             return batch
 
-        key = batch_layout(batch, leading), self._spec.axes.example_axes.free
+        key = batch_layout(batch, leading)
         if key not in self._worker_shapes:
-            shapes = batch_checks.make_worker_shapes(self._spec, batch, leading=leading)
-            global_batches.note_layout(self._spec, batch, leading=leading)
-            self._worker_shapes[key] = shapes
+            self._worker_shapes[key] = batch_checks.make_worker_shapes(
+                self._spec, batch, leading=leading
+            )
         return self._worker_shapes[key]
 
-    def put(self, batch: PyTree, *, leading: int) -> PyTree:
+    def put(self, batch: PyTree, *, leading: int, for_step: bool) -> PyTree:
         """Transfers a batch that is global, or has the rows of all workers or of those of this process."""
-        key = batch_layout(batch, leading), self._spec.axes.example_axes.free
+        key = batch_layout(batch, leading), self._spec.axes.example_axes.free, for_step
         if key not in self._placements:
             self.find_worker_shapes(batch, leading=leading)
-            shardings = self.make_shardings(batch, leading=leading)
+            shardings = self.make_shardings(batch, leading=leading, for_step=for_step)
             self._placements[key] = shardings, self._find_rows(batch, leading)
 
         if self._spec.axes.has_global_batches:
@@ -60,7 +61,7 @@ class BatchPlacer:
         shardings, rows = self._placements[key]
         return put_batch(batch, shardings, rows)
 
-    def put_shared(self, batch: PyTree) -> PyTree:
+    def put_shared(self, batch: PyTree) -> tuple[PyTree, BatchLayout]:
         """Transfers a batch that all workers get whole. The devices of each share its examples."""
         if self._spec.axes.has_global_batches:
             self._compare_some_batches(batch, kind=("evaluation", batch_layout(batch, 0)))
@@ -71,12 +72,14 @@ class BatchPlacer:
             axes = layout.example_axes(self._mesh.shape, count, self._spec.axes.example_axes)
             return NamedSharding(self._mesh, PartitionSpec(axes) if axes else PartitionSpec())
 
-        return put_batch(batch, jax.tree.map(choose_sharding, batch))
+        return put_batch(batch, jax.tree.map(choose_sharding, batch)), BatchLayout()
 
-    def make_shardings(self, batch: PyTree, *, leading: int) -> PyTree:
+    def make_shardings(self, batch: PyTree, *, leading: int, for_step: bool) -> PyTree:
         """The sharding of each leaf, which has `leading` axes of steps."""
         if self._spec.axes.has_global_batches:
-            return global_batches.make_shardings(self._spec, batch, leading=leading)
+            return global_batches.make_shardings(
+                self._spec, batch, leading=leading, for_step=for_step
+            )
 
         among = self._spec.axes.example_axes
         leaves, structure = jax.tree.flatten(batch)

@@ -47,6 +47,14 @@ def make_mesh(
     return ordered_mesh(axis_shapes, axis_names, devices, by_process=False)
 
 
+def make_default_mesh(axis_name: str) -> Mesh:
+    """All devices along one axis, in the order of `jax.make_mesh`, so that the user's own arrays fit."""
+    devices = jax.devices()
+    if devices[0].platform != "tpu" or len({*map(_slice_index, devices)}) > 1:
+        return make_mesh((len(devices),), (axis_name,))
+    return jax.make_mesh((len(devices),), (axis_name,), axis_types=(AxisType.Auto,))
+
+
 def ordered_mesh(
     shape: Sequence[int], names: Sequence[str], devices: Sequence[Any] | None, *, by_process: bool
 ) -> Mesh:

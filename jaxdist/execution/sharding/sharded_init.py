@@ -137,11 +137,11 @@ def trace_params(
         return build_model(function)
     # On explicit axes the sharding of an array is part of its type.
     typed = [NamedSharding(explicit(axes.mesh), x) if axes.mesh and any(x) else None for x in types]
-    requested = _find_requested_shardings(program, reads_constraints=axes.user is not None)
+    requested = find_requested_shardings(program, reads_constraints=axes.user is not None)
     return TracedParams(_add_output_shardings(shapes, program, requested, typed), program)
 
 
-def _find_requested_shardings(
+def find_requested_shardings(
     program: ClosedJaxpr, *, reads_constraints: bool
 ) -> dict[int, NamedSharding]:
     """The shardings of `jax.jit(..., out_shardings=...)` and of constraints, by the ids of their results."""
