@@ -20,7 +20,7 @@ def delay_compensated(
     clock: Clock,
     strength: float,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "pushes",
+    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated DC-ASGD: asynchronous SGD that extrapolates stale gradients to the server's parameters.
 

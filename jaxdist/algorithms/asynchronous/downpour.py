@@ -18,7 +18,7 @@ def downpour(
     push_every: int = 1,
     pull_every: int = 1,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "pushes",
+    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated Downpour SGD: a parameter server applies every push as it arrives, however stale.
 
@@ -57,8 +57,8 @@ def downpour(
       server: `"replicated"`: every device has a copy of the server and receives all pushes. `"sharded"`:
         every worker holds 1/W of the server, receives 1/W of every push, and applies it to its shard. The
         results are the same; `inner` must be elementwise.
-      schedule_unit: what the schedules of `inner` count. With `"pushes"`, W equally fast workers reach the
-        end of a schedule W times sooner. With `"steps"`, all pushes of a step get the value of that step.
+      schedule_unit: what the schedules of `inner` count. With `"steps"`, all pushes of a step get the value
+        of that step. With `"pushes"`, W equally fast workers reach the end of a schedule W times sooner.
         Adam's bias correction, and an optimizer that evaluates a schedule at a count of its own, such as
         Prodigy, count pushes in any case.
 

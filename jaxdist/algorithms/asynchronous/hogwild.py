@@ -20,7 +20,7 @@ def hogwild(
     clock: Clock,
     missed: float = 0.5,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "pushes",
+    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated Hogwild: reads are inconsistent, so every component of a copy has its own staleness.
 

@@ -86,7 +86,7 @@ def make_server(
     *,
     workers: int,
     gradient: Callable[..., PyTree] = lambda x, g: g,
-    schedule_unit: ScheduleUnit = "pushes",
+    schedule_unit: ScheduleUnit = "steps",
 ) -> Server:
     """A server that runs `inner` once for every push.
 

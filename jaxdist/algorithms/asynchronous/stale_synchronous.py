@@ -17,7 +17,7 @@ def stale_synchronous(
     clock: Clock,
     bound: int,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "pushes",
+    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated SSP: a worker starts a gradient only if it is at most `bound` gradients ahead of the slowest.
 

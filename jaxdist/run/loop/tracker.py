@@ -162,9 +162,7 @@ class Tracker:
             *evaluations,
         }
         self._schedule_values = ScheduleValues(run.experiment.schedules, run.experiment.steps)
-        self._lost_steps = LostSteps(
-            run.trainer.algorithm, run.state, run.params, steps=run.experiment.steps
-        )
+        self._lost_steps = LostSteps(run.state, steps=run.experiment.steps)
         self._loss_growth = LossGrowth(
             run.experiment.task.max_loss_growth, run.extra if run.origin == "checkpoint" else {}
         )
@@ -419,12 +417,6 @@ class Tracker:
             )
         return drop_non_finite(step, metrics, log=self.context.log, undefined=self._warned_metrics)
 
-    def _look_up_schedules(
-        self, step: int, counts: Mapping[str, Sequence[int]]
-    ) -> dict[str, float]:
-        self._lost_steps.check_counts(step, counts)
-        return self._schedule_values.look_up(step, counts)
-
     def _fetch_records(self, packed: PackedMetrics) -> Iterator[StepRecord]:
         """Reads the metrics of some calls, and adds the values of the schedules and the bytes sent."""
         run = self.run
@@ -438,7 +430,7 @@ class Tracker:
                 run.trainer,
                 run.params,
                 taken=self._reserved_names,
-                look_up_schedules=self._look_up_schedules,
+                look_up_schedules=self._schedule_values.look_up,
             )
             for step, metrics in records:
                 yield step, metrics, sent[step - first_step]

@@ -54,7 +54,7 @@ def train(folder, algorithm, schedule=None, **others):
     "sgd", [optax.sgd, optax.inject_hyperparams(optax.sgd)], ids=["plain", "injected"]
 )
 def test_all_pushes_of_a_step_get_its_rate(make, sgd):
-    algorithm = make(sgd(SCHEDULE), clock=CLOCK, schedule_unit="steps")
+    algorithm = make(sgd(SCHEDULE), clock=CLOCK)
     trainer = jd.execute(algorithm, loss_fn, workers=WORKERS)
     state, _ = trainer.steps(trainer.init(np.zeros(4, np.float32)), np.tile(SLOPES, (STEPS, 1)))
     np.testing.assert_allclose(
@@ -64,30 +64,17 @@ def test_all_pushes_of_a_step_get_its_rate(make, sgd):
 
 @pytest.mark.slow
 @pytest.mark.essential
-def test_a_schedule_that_stalls_a_server_gets_a_warning_whose_fix_works(tmp_path):
-    downpour = partial(jd.downpour, optax.sgd(SCHEDULE), clock=CLOCK)
-    with pytest.warns(jd.ResultWarning, match='schedule_unit="steps"'):
-        stalled = train(tmp_path / "pushes", downpour(), SCHEDULE)
-    expected = falling(WORKERS * np.arange(STEPS))
-    np.testing.assert_allclose(stalled.history["learning_rate"], expected, atol=1e-6)
-
-    fixed = train(tmp_path / "steps", downpour(schedule_unit="steps"), SCHEDULE)
-    np.testing.assert_allclose(fixed.history["learning_rate"], falling(range(STEPS)), atol=1e-6)
+def test_the_schedule_of_a_server_lasts_for_the_whole_run(tmp_path):
+    history = train(tmp_path, jd.downpour(optax.sgd(SCHEDULE), clock=CLOCK), SCHEDULE).history
+    np.testing.assert_allclose(history["learning_rate"], falling(range(STEPS)), atol=1e-6)
 
 
 @pytest.mark.slow
 @pytest.mark.essential
-def test_the_warning_needs_no_recorded_schedule(tmp_path):
-    optimizer = optax.adamw(optax.warmup_cosine_decay_schedule(0, 0.1, 2, STEPS))
-    with pytest.warns(jd.ResultWarning, match="stops learning"):
-        train(tmp_path, jd.downpour(optimizer, clock=CLOCK))
-
-
-@pytest.mark.slow
-@pytest.mark.essential
-def test_a_schedule_over_all_pushes_gets_no_warning(tmp_path):
+def test_a_schedule_may_count_pushes(tmp_path):
     schedule = optax.linear_schedule(1.0, 0.0, WORKERS * STEPS)
-    outcome = train(tmp_path, jd.downpour(optax.sgd(schedule), clock=CLOCK), schedule)
+    algorithm = jd.downpour(optax.sgd(schedule), clock=CLOCK, schedule_unit="pushes")
+    outcome = train(tmp_path, algorithm, schedule)
     np.testing.assert_allclose(outcome.history["learning_rate"], falling(range(STEPS)), atol=1e-6)
 
 
