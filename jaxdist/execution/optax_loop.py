@@ -22,7 +22,6 @@ from jaxdist.execution.gradient import where_active
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.type_aliases import Params
 from jaxdist.utils import keys
-from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import devices, scope
 
 
@@ -60,8 +59,7 @@ def as_optax(
       axis_name: the name of the axis of the workers in your `pmap`, `shard_map` or `vmap`.
       reduced: whether the gradient is already the `"sum"` over the workers, as `shard_map` makes it for
         replicated parameters, or their `"mean"`. A sum is divided by the number of workers, except for leaves
-        whose type varies over the axis. None expects each worker's own gradient, and warns if its type shows
-        otherwise.
+        whose type varies over the axis. None expects each worker's own gradient.
 
     Returns:
       An optax transformation with a third function, `readout(state)`, for the global or averaged model. Call
@@ -71,8 +69,8 @@ def as_optax(
       average it over workers. `readout(state, params)` also sees your changes since the last `update`.
 
     Raises:
-      Refused: `reduced` has another value, or is `"sum"` where JAX sums no gradient; or the
-        algorithm communicates outside the axis.
+      Refused: `reduced` has another value, or is `"sum"` where JAX sums no gradient, or is missing
+        for a gradient whose type is the same for all workers; or the algorithm communicates outside the axis.
 
     Example:
       >>> import jaxdist as jd
@@ -117,7 +115,7 @@ def as_optax(
             )
 
         if reduced is None:
-            _warn_if_reduced(updates, axis_name)
+            _check_not_reduced(updates, axis_name)
         elif reduced == "sum":
             updates = jax.tree.map(_mean_from_sum, updates)
 
@@ -227,18 +225,17 @@ def _mean_from_sum(x: jax.Array) -> jax.Array:
     return x if devices.is_varying(x) else x / worker.count()
 
 
-def _warn_if_reduced(grads: Params, axis: str) -> None:
-    """Warns of a gradient that is not one worker's. Its type does not tell a sum from a mean."""
+def _check_not_reduced(grads: Params, axis: str) -> None:
+    """Rejects a gradient that is not one worker's. Its type does not tell a sum from a mean."""
     if not devices.is_typed() or worker.count() == 1:
         return
 
     leaves = jax.tree.leaves_with_path(grads)
     summed = [path for path, x in leaves if x.size and not devices.is_varying(x)]
     if summed:
-        warn(
+        raise Refused(
             f"grads{jax.tree_util.keystr(summed[0])} does not vary over {axis!r}. jax.shard_map sums the "
             f"gradient of replicated parameters, so it may be {worker.count()} times too large: take it at "
             f"jax.lax.pcast(params, {axis!r}, to='varying') and leave out any pmean, or write "
-            "jd.as_optax(algorithm, reduced='sum'), or reduced='mean' if it is the mean over the workers",
-            stacklevel=4,
+            "jd.as_optax(algorithm, reduced='sum'), or reduced='mean' if it is the mean over the workers"
         )

@@ -16,7 +16,7 @@ from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.stream import Stream
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
-from jaxdist.execution.checks.arguments import warn_of_numbers
+from jaxdist.execution.checks.arguments import check_metric_switches
 from jaxdist.execution.execute import build_trainer
 from jaxdist.execution.idle_devices import describe_idle_devices
 from jaxdist.execution.options import Execution
@@ -143,7 +143,7 @@ class Experiment(Generic[ModelT]):
                 "execution=jd.Execution(compute_dtype=jnp.bfloat16)"
             )
         how = self.execution
-        warn_of_numbers(learning_rate=how.learning_rate, gradient_norm=how.gradient_norm)
+        check_metric_switches(learning_rate=how.learning_rate, gradient_norm=how.gradient_norm)
         if self.joint is not None:
             from jaxdist.sites.checks import check_joint
 

@@ -46,8 +46,8 @@ SUMMABLE = {
 
 
 @pytest.mark.parametrize("name", NOT_SUMMABLE)
-def test_a_payload_that_cannot_be_summed_gets_a_warning_whose_fix_gives_the_mean(name):
-    with pytest.warns(jd.ResultWarning, match='mine has route="sum".*write route="gather"'):
+def test_a_payload_that_cannot_be_summed_is_rejected_whose_fix_gives_the_mean(name):
+    with pytest.raises(jd.Refused, match='mine has route="sum".*write route="gather"'):
         trainer_of(*NOT_SUMMABLE[name]).lower(jnp.zeros(2), GRADIENTS)
     np.testing.assert_allclose(mean_of(trainer_of(*NOT_SUMMABLE[name], "gather")), [4, 1])
 

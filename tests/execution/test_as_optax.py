@@ -184,7 +184,7 @@ def test_the_readout_sees_a_change_after_the_last_update():
     np.testing.assert_array_equal(MAPS["vmap"](clipped)(jnp.ones(2)), 1.5)
 
 
-def test_a_reduced_gradient_gets_a_warning_and_each_fix_gives_the_mean_step():
+def test_a_reduced_gradient_is_rejected_and_each_fix_gives_the_mean_step():
     def stepped(gradient, **options):
         optimizer = jd.as_optax(jd.all_reduce(optax.sgd(1.0)), **options)
 
@@ -202,9 +202,9 @@ def test_a_reduced_gradient_gets_a_warning_and_each_fix_gives_the_mean_step():
     def averaged(params, x):
         return jax.lax.pmean(local(params, x), "worker")
 
-    for gradient, reduced, as_given in (summed, "sum", 6.0), (averaged, "mean", 1.5):
-        with pytest.warns(UserWarning, match=r"4 times too large.*pcast.*reduced='sum'"):
-            assert stepped(gradient) == as_given
+    for gradient, reduced in (summed, "sum"), (averaged, "mean"):
+        with pytest.raises(Refused, match=r"4 times too large.*pcast.*reduced='sum'"):
+            stepped(gradient)
         assert stepped(gradient, reduced=reduced) == 1.5
     assert stepped(local) == stepped(local, reduced="sum") == 1.5
     with pytest.raises(Refused, match="reduced=True: expected 'sum' or 'mean'"):

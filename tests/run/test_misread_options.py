@@ -37,10 +37,10 @@ def test_a_run_rejects_a_stream_of_other_clients_where_it_matters(cohort, period
 
 
 @pytest.mark.parametrize("name", ["learning_rate", "gradient_norm"])
-def test_a_number_for_the_switch_of_a_metric_is_named(name):
-    with pytest.warns(UserWarning, match=f"{name}=0.001 changes no update"):
+def test_a_number_for_the_switch_of_a_metric_is_rejected(name):
+    with pytest.raises(jd.Refused, match=f"{name}=0.001 changes no update"):
         jd.execute(WEIGHTED, task(DRAWN).loss_fn, workers=4, **{name: 0.001})
-    with pytest.warns(UserWarning, match=f"{name}=0.001 changes no update"):
+    with pytest.raises(jd.Refused, match=f"{name}=0.001 changes no update"):
         jd.Experiment(
             algorithm=WEIGHTED,
             task=task(DRAWN),

@@ -31,7 +31,6 @@ from jaxdist.simulation import faults
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
 from jaxdist.type_aliases import Params
-from jaxdist.utils.result_warnings import warn
 
 LEAK = (
     "jd.privacy lets only the clipped and noised mean of a round leave the clients, but this run also sends "
@@ -97,8 +96,7 @@ def _check_privacy_support(algorithm: Algorithm, state: State) -> None:
         module = type(part).__module__
         if module.startswith("jaxdist.") and module != privacy.__name__:
             privacy.refuse_private(algorithm.name, state)
-    # Released versions have accepted the algorithms of users, which may have a private mean of their own.
-    warn(
+    raise Refused(
         f"jd.privacy protects nothing unless the algorithm {algorithm.name!r} bounds what each client "
         "contributes; if it does, write supports_privacy = True in the classes of its state"
     )

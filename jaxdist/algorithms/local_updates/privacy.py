@@ -5,7 +5,7 @@ McMahan et al., Learning Differentially Private Recurrent Language Models, ICLR 
 The parameters that the server returns are private. The losses in the metrics, the checkpoints, and statistics
 used to prepare the data are not. `configs/medicine_private.py` is an example, and computes the epsilon spent.
 
-The other built-in algorithms reject these optimizers, and one of your own gets a warning. If it bounds what
+The other algorithms reject these optimizers. If one of your own bounds what
 each client contributes, write `supports_privacy = True`, without an annotation, in the classes of its state.
 """
 

@@ -16,7 +16,7 @@ from jax import lax
 
 from jaxdist import worker
 from jaxdist.communication.reduction.base import mean, mean_bytes, wide_shape
-from jaxdist.communication.reduction.summable import warn_unless_summable
+from jaxdist.communication.reduction.summable import check_summable
 from jaxdist.compress.base import (
     Compressor,
     decode_array,
@@ -105,7 +105,7 @@ def second_residual(tree: PyTree, compressor: Compressor) -> PyTree:
 
 def _average_by_sum(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
     payloads = encode_leaves(compressor, key, tree)
-    warn_unless_summable(compressor, tree)
+    check_summable(compressor, tree)
     leaves, structure = jax.tree.flatten(payloads)
     values = [x for x in leaves if _is_floating(x)]
     if compressor.sum_dtype is not None:

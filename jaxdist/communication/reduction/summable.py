@@ -12,15 +12,14 @@ from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
-from jaxdist.utils.result_warnings import warn
 
 # How a value depends on the array of a worker. An operation passes on the largest.
 _EQUAL, _OWN, _NONLINEAR = range(3)
 _PRODUCTS = "mul", "div", "dot_general"
 
 
-def warn_unless_summable(compressor: Compressor, tree: PyTree) -> None:
-    """Warns if `decode` multiplies two parts of a payload that differ between workers.
+def check_summable(compressor: Compressor, tree: PyTree) -> None:
+    """Rejects a `decode` that multiplies two parts of a payload that differ between workers.
 
     The route `sum` averages each part by itself, and a product of means is not the mean of the products.
     """
@@ -41,7 +40,7 @@ def warn_unless_summable(compressor: Compressor, tree: PyTree) -> None:
 
     sent = propagate(encode, [_OWN], _pass_on, empty=_EQUAL, join=max)
     if _NONLINEAR in propagate(decode, sent, _mark_products, empty=_EQUAL, join=max):
-        warn(
+        raise Refused(
             f'the compressor {compressor!r} has route="sum", which decodes the mean of the payloads, but its '
             "decode is not linear in them: it uses a scale that differs between workers, so the "
             'result is not the mean of their arrays; write route="gather" or route="exchange"'

@@ -16,7 +16,6 @@ from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.arguments import is_train_state
-from jaxdist.utils.result_warnings import warn
 from jaxdist.worker.layout import EXAMPLES
 
 
@@ -29,18 +28,17 @@ def check_metrics(metrics: Any) -> None:
         )
 
 
-def warn_of_numbers(*, learning_rate: Any, gradient_norm: Any) -> None:
-    """Warns of a number or a schedule for an option that only switches a metric on."""
+def check_metric_switches(*, learning_rate: Any, gradient_norm: Any) -> None:
+    """Rejects a number or a schedule for an option that only switches a metric on."""
     options = (
         ("learning_rate", learning_rate, "optax.adam(learning_rate)"),
         ("gradient_norm", gradient_norm, "optax.chain(optax.clip_by_global_norm(norm), optimizer)"),
     )
     for name, value, fix in options:
         if not isinstance(value, bool | np.bool_ | None):
-            warn(
+            raise Refused(
                 f"{name}={value!r} changes no update: expected True or False, for whether to report that "
-                f"metric; give the value to the optimizer: {fix}",
-                stacklevel=4,
+                f"metric; give the value to the optimizer: {fix}"
             )
 
 

@@ -286,7 +286,7 @@ def test_an_unknown_class_of_state_is_not_trusted_with_privacy(make_local):
     init_custom_algorithm(make_local, optax.adam(0.1))
     noise = jd.privacy.gaussian_noise(norm=1.0, multiplier=1.0, clients=4, seed=0)
     for optimizer in (jd.privacy.clipped(SGD, norm=1.0), noise):
-        with pytest.warns(jd.ResultWarning, match="protects nothing .* supports_privacy = True"):
+        with pytest.raises(jd.Refused, match="protects nothing .* supports_privacy = True"):
             init_custom_algorithm(make_local, optimizer)
 
 
