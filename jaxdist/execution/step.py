@@ -19,11 +19,11 @@ from jaxdist.execution.loss.declared_metrics import Declared
 from jaxdist.execution.loss.microbatch_state import loss_scales
 from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
-from jaxdist.execution.sharding import mirrors
+from jaxdist.execution.sharding import mirrors, offloading
 from jaxdist.execution.step_metrics import StepOutputs
 from jaxdist.execution.step_spec import StateSpec, StepSpec, microbatch_shapes
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.utils import keys
+from jaxdist.utils import error_texts, keys
 from jaxdist.worker import layout
 
 
@@ -97,6 +97,8 @@ def worker_step(
       The next state, this worker's outputs, and the algorithm's report.
     """
     algorithm = spec.algorithm
+    stored_state = state
+    state = offloading.fetch(state)
     key = step_key(spec, state)
     weights, inputs, loss_key, key_masks = prepare_loss(spec, state, batch, key)
     active = None if algorithm.active is None else worker.vary(algorithm.active(state))
@@ -151,7 +153,7 @@ def worker_step(
     )
 
     new_state = State(new_state.step, new_state.shared, worker.vary(new_state.local))
-    return new_state, (worker.vary(outputs), report)
+    return offloading.store(new_state, like=stored_state), (worker.vary(outputs), report)
 
 
 def step_key(spec: StepSpec, state: State) -> jax.Array:
@@ -196,7 +198,17 @@ def _compute_gradient(
         values, grads = spec.loss.gradient(weights, inputs, key)
         return values, (grads, values)
 
-    (loss, aux), (grads, terms) = where_active(compute, weights, active=active, alone=spec.alone)
+    try:
+        results = where_active(compute, weights, active=active, alone=spec.alone)
+    except NotImplementedError as error:
+        if not error_texts.search(error_texts.CLOSED_OVER, error):
+            raise
+        raise Refused(
+            "JAX cannot differentiate jax.sharding.explicit_axes inside a worker; use a mesh with explicit "
+            "axes, and jax.sharding.auto_axes for the other parts of the loss"
+        ) from error
+
+    (loss, aux), (grads, terms) = results
     if layout.axes():
         grads = mirrors.constrain_like_params(grads, spec.axes.layouts)
 

@@ -1,5 +1,6 @@
 """What works under `jax.jit` works in a trainer with global batches, and costs no more."""
 
+import contextlib
 import itertools
 import traceback
 
@@ -10,6 +11,7 @@ import numpy as np
 import optax
 import pytest
 from flax import linen as nn
+from jax.experimental import io_callback
 from jax.sharding import Mesh, NamedSharding, auto_axes
 from jax.sharding import PartitionSpec as P
 from stand_ins.user_meshes import TYPES, make_mesh
@@ -42,6 +44,10 @@ def with_callback(w, x):
     return plain_loss(w, jax.pure_callback(np.negative, shape, x, vmap_method="expand_dims"))
 
 
+def with_io_callback(w, x):
+    return plain_loss(w, io_callback(np.negative, jax.ShapeDtypeStruct(x.shape, x.dtype), x))
+
+
 def with_imported_auto_axes(w, x):
     return auto_axes(plain_loss, out_sharding=P())(w, x)
 
@@ -58,6 +64,7 @@ def with_closure_in_a_map(w, x, step):
     ("loss", "kind"),
     [
         *itertools.product([with_callback, with_imported_auto_axes], TYPES),
+        (with_io_callback, "automatic"),
         (with_closure_in_a_map, "automatic"),
     ],
 )
@@ -216,6 +223,59 @@ def test_weights_and_moments_stay_in_the_memory_of_the_host(worker_axis, kind):
     ):
         kinds = [x.sharding.memory_kind for x in jax.tree.leaves(state) if x.ndim]
         assert sorted(kinds) == ["device", "pinned_host", "pinned_host"]
+    assert trainer.readout(trainer.init(params))["ones"].sharding.memory_kind == "pinned_host"
+
+
+@pytest.mark.medium
+@KINDS
+def test_workers_with_their_own_models_train_weights_and_moments_of_the_host(kind):
+    mesh = make_mesh(kind, data=2, model=2)
+    on_host = NamedSharding(mesh, P(), memory_kind="pinned_host")
+
+    def move(tree, is_stored):
+        return jax.device_put(tree, on_host if is_stored else jax.memory.Space.Device)
+
+    algorithm = jd.diloco(place_momentum(move), optax.sgd(1.0), period=1)
+    trainer = jd.execute(algorithm, plain_loss, mesh=mesh, worker_axis="data")
+    state = assert_takes_the_step(trainer, jax.device_put(W, on_host))
+    assert {x.sharding.memory_kind for x in jax.tree.leaves(state) if x.ndim} == {"pinned_host"}
+
+
+@pytest.mark.medium
+@KINDS
+@FORMS
+def test_an_optimizer_may_call_a_kernel_in_a_map(worker_axis, kind):
+    mesh = make_mesh(kind, data=2, model=2)
+    kernel = jax.shard_map(lambda x: -0.1 * x, mesh=mesh, in_specs=P("model"), out_specs=P("model"))
+    algorithm = jd.all_reduce(optax.stateless(lambda grads, _: kernel(grads)))
+    trainer = jd.execute(algorithm, plain_loss, mesh=mesh, worker_axis=worker_axis)
+    weights = jax.device_put(W, NamedSharding(mesh, P("model")))
+    if kind == "explicit" and worker_axis:
+        with pytest.raises(jd.Refused, match="use a mesh with automatic axes"):
+            trainer.init(weights)
+    else:
+        assert_takes_the_step(trainer, weights)
+
+
+@pytest.mark.medium
+def test_explicit_axes_within_a_loss_train_or_are_rejected_in_one_line():
+    def loss(w, x):
+        product = jax.sharding.explicit_axes(jnp.matmul, in_sharding=(P("data"), P(None, "model")))
+        return jnp.mean(product(x, w) ** 2)
+
+    with jax.set_mesh(make_mesh("automatic", data=2, model=2)):
+        assert_takes_the_step(jd.execute(DATA_PARALLEL, loss))
+        refusal = pytest.raises(jd.Refused, match="use a mesh with explicit axes")
+        with refusal if jax.__version_info__ >= (0, 12) else contextlib.nullcontext():
+            assert_takes_the_step(jd.execute(DATA_PARALLEL, loss, worker_axis="data"))
+
+
+@KINDS
+def test_the_rows_of_an_evaluation_stay_on_their_devices(kind):
+    with jax.set_mesh(make_mesh(kind, data=4)):
+        trainer = jd.execute(DATA_PARALLEL, plain_loss, worker_axis="data")
+        rows = trainer.evaluate(trainer.init(W), lambda w, x: x @ w, X).readout
+    assert rows.addressable_shards[0].data.shape == (4, 4)
 
 
 @pytest.mark.medium

@@ -13,8 +13,9 @@ from jax.sharding import AbstractMesh, AxisType, Mesh
 from jaxdist import worker
 from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
 from jaxdist.errors import Refused
+from jaxdist.execution.sharding import offloading
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.utils import keys
+from jaxdist.utils import error_texts, keys
 
 # The worker axis has this name during the check, so that an algorithm cannot name it.
 HIDDEN_AXIS = "axis of workers, whose name is jaxdist's own"
@@ -43,6 +44,7 @@ def check_state_by_tracing(
     def one_worker(params: Params) -> jax.Array:
         state = algorithm.init(params)
         _check_shared("init", state, lanes)
+        state = offloading.fetch(state)
         index = worker.vary(worker.index())
 
         @functools.cache
@@ -93,7 +95,8 @@ def check_state_by_tracing(
         abstract = AbstractMesh(
             tuple(sizes), tuple(names), axis_types=(AxisType.Auto,) * len(sizes)
         )
-        mapped = over_workers(one_worker, (None,), None, mesh=abstract, axis=axis)
+        traced_on = abstract if worker.AXIS in mesh.axis_names else mesh
+        mapped = over_workers(one_worker, (None,), None, mesh=traced_on, axis=axis)
         jax.eval_shape(mapped, params)
 
     _trace_hidden(trace)
@@ -118,6 +121,10 @@ def _trace_hidden(trace: Callable[[str], None]) -> None:
             "devices, not workers. Write jd.mean(tree) for jax.lax.pmean, jd.worker.sum for psum, gather "
             "for all_gather, permute or shift for ppermute, index() for axis_index, count() for axis_size"
         ) from error
+    except (ValueError, NotImplementedError) as error:
+        if not error_texts.search(error_texts.OTHER_TYPES, error):
+            raise
+        trace(worker.AXIS)  # An optimizer may name the user's mesh only beside this axis.
 
 
 def _check_shared(where: str, state: Any, lanes: int) -> None:
