@@ -25,7 +25,7 @@ def choose_rules() -> dict[Primitive, Rule]:
     rules: dict[Primitive, Rule] = {pure: partial(_call_on_each_device, pure)}
     for call in (
         lambda: jax.debug.print(""),
-        lambda: jax.debug.callback(tuple),
+        lambda: jax.debug.callback(print),
         lambda: io_callback(tuple, ()),
     ):
         primitive = trace_equation(call).primitive
