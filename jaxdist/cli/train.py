@@ -131,6 +131,9 @@ def _train_joined(
     data_version = config_file.read_data_version(folder, resume)
     with point_to_changelog(folder):
         config = config_file.read(path, arguments, data_version=data_version)
+    data_version = data_version or config_file.read_earlier_version(config.experiment)
+    if data_version not in (None, config.data_version):
+        config = config_file.read(path, arguments, data_version=data_version)
     handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     if first:
         experiment = config.experiment

@@ -11,6 +11,7 @@ from jaxdist.type_aliases import StrPath
 from jaxdist.utils.data_versions import keeps_fault
 
 SAMPLE_BYTES = 4096
+KEPT_SHARE = 0.75  # of a test set, below which it is drawn again
 MIXER = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -92,6 +93,11 @@ def hold_out_with_copies(
     separated = choose(np.arange(len(originals)))
     if not needs_new_split(originals, separated):
         return separated
+
+    # A few copies leave the other examples on their sides, so a model of the old split has seen no test.
+    unseen = separated & ~np.isin(originals, originals[~separated])
+    if np.count_nonzero(unseen) >= KEPT_SHARE * np.count_nonzero(separated):
+        return unseen
 
     distinct, counts = np.unique(originals, return_counts=True)
     # An example with more copies than the test set has places would be all of that set.

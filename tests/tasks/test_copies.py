@@ -3,6 +3,7 @@
 import json
 
 import numpy as np
+import optax
 import pytest
 
 import jaxdist as jd
@@ -39,6 +40,15 @@ def test_rows_with_equal_inputs_are_on_one_side(columns):
     assert (len(train), len(test)) == (pytest.approx(320, abs=8), pytest.approx(80, abs=8))
 
 
+def test_a_few_copies_move_no_row_into_the_test_set():
+    rows = np.arange(110) % 100
+    table = make_table(rows)
+    released = np.flatnonzero(split.held_out(table["ill"], one_in=5, seed=0))
+    train, test = split_rows(table)
+    assert not {*rows[train]} & {*rows[test]}
+    assert {*test} < {*released}
+
+
 def test_a_row_that_fills_much_of_a_table_is_trained_on():
     rows = np.concatenate([np.zeros(300, int), np.arange(1, 7)])
     train, test = split_rows(make_table(rows, c=rows * 1.5))
@@ -63,6 +73,26 @@ def test_every_class_is_learned_and_no_side_is_empty():
         )
         assert is_test.any()
         assert {*labels[~is_test]} == {0, 1}
+
+
+@pytest.mark.medium
+@pytest.mark.filterwarnings("ignore:this run keeps its data")
+def test_a_site_that_continues_a_run_keeps_its_split(tmp_path, monkeypatch, standard_promotion):
+    def train(name, steps, **options):
+        experiment = jd.Experiment(
+            algorithm=jd.diloco(optax.sgd(0.0), optax.sgd(1.0), period=2),
+            task=jd.tasks.table(make_table(np.arange(400) % 100), label="ill", workers=1),
+            steps=steps,
+            workers=1,
+            writers=[],
+            joint=jd.Joint(tmp_path / f"shared_{name}", site=0, sites=1, **options),
+        )
+        return jd.train(experiment, tmp_path / name, verbose=False).last["test/auc"]
+
+    with monkeypatch.context() as earlier:
+        earlier.setenv("JAXDIST_DATA_VERSION", "3")
+        auc = train("first", 2)
+    assert train("second", 4, continue_from=tmp_path / "first", continue_at=2) == auc
 
 
 def test_a_stored_run_keeps_its_split_also_at_a_site():

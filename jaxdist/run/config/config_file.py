@@ -113,12 +113,18 @@ def read_data_version(folder: Path, resume: Resume = "auto") -> int | None:
     return version
 
 
+def read_earlier_version(experiment: Experiment) -> int | None:
+    """The data version of the run that a site continues, whose split it keeps; None if there is none."""
+    earlier = experiment.joint and experiment.joint.continue_from
+    return read_data_version(paths.folder(earlier)) if earlier else None
+
+
 def read(
     path: str,
     arguments: Sequence[str] = (),
     *,
     keywords: Mapping[str, Any] | None = None,
-    recorded_path: str = "",
+    record: Mapping[str, Any] = MappingProxyType({}),
     data_version: int | None = None,
 ) -> Config:
     """Runs a config file and calls its function `experiment`.
@@ -127,7 +133,7 @@ def read(
       path: a Python file that defines `experiment(*, ...) -> Experiment` with typed keywords.
       arguments: command-line options for these keywords, and operational ones: `["--workers", "16"]`.
       keywords: values from the record of a run, which take precedence over `arguments`.
-      recorded_path: the config that this record names.
+      record: that record.
       data_version: the result of `read_data_version` for the run's folder.
 
     Raises:
@@ -164,7 +170,7 @@ def read(
             del opened[opened_before:]  # The record gets these options, and no checksum of a key.
         else:
             recorded = recorded_options.Options(keywords, arguments)
-            keywords, words = recorded_options.convert(recorded, build, config_path=recorded_path)
+            keywords, words = recorded_options.convert(recorded, build, record)
             expansion = options_file.Expansion(words)
         arguments = _fill_in_secrets(expansion.words)
         with options_file.naming_entry(expansion, partial(check_options, build, path)):
@@ -289,7 +295,7 @@ def read_recorded(
             path,
             get_arguments(record),
             keywords=keywords,
-            recorded_path=record["config"],
+            record=record,
             data_version=read_data_version(folder),
         )
     made = with_inputs_of(made, folder)

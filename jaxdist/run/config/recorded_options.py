@@ -26,20 +26,25 @@ class Options(NamedTuple):
     words: Sequence[str] = ()
 
 
-def convert(options: Options, function: Callable[..., Any], *, config_path: str) -> Options:
-    """The options as today's function of the config takes them. `config_path` is the recorded one.
+def convert(options: Options, function: Callable[..., Any], record: Mapping[str, Any]) -> Options:
+    """The options as today's function of the config takes them; `record` is that of their run.
 
     >>> def experiment(*, algorithm: str, site: int, jobs: int): ...
     >>> convert(Options({"job": 1, "jobs": 2}, ["--job=1", "--sites", "2"]), experiment,
-    ...         config_path="configs/gpt_gossip.py")
+    ...         {"config": "configs/gpt_gossip.py"})
     Options(keywords={'algorithm': 'gossip', 'site': 1, 'jobs': 2}, words=['--site=1', '--jobs', '2'])
     """
     parameters = inspect.signature(function).parameters
     keywords, words = _rename(options, parameters)
 
-    merged = MERGED_CONFIG.fullmatch(PurePath(config_path).stem)
+    config_name = PurePath(record.get("config", "")).stem
+    merged = MERGED_CONFIG.fullmatch(config_name)
     if merged and "algorithm" in parameters:
         keywords = {"algorithm": merged[1].replace("fedavg", "federated")} | dict(keywords)
+
+    is_regression = "r2" in record.get("better", {}).get("test", ())
+    if config_name == "table" and is_regression and "max_gradient_norm" in parameters:
+        keywords = {"max_gradient_norm": 0.0} | dict(keywords)  # It used not to clip.
 
     has_recipe = REMOVED_RECIPE in getattr(function, recipes.ATTRIBUTE, [REMOVED_RECIPE])
     if keywords.get(recipes.OPTION) == REMOVED_RECIPE and not has_recipe:

@@ -12,7 +12,7 @@ from typing import Any
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
 from jaxdist.processes.first_process import warn_in_first_process
-from jaxdist.run.config.config_file import read_data_version
+from jaxdist.run.config.config_file import read_data_version, read_earlier_version
 from jaxdist.run.config.operational import apply_options
 from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.experiment import Experiment
@@ -106,7 +106,8 @@ def train(
     home.check_current()
     folder = _name_new_folder() if workdir is None else paths.folder(workdir)
     resume = choose_resume(resume, log)
-    data_version = read_data_version(folder, resume) or data_versions.get_version()
+    data_version = read_data_version(folder, resume) or read_earlier_version(experiment)
+    data_version = data_version or data_versions.get_version()
     # Restores the working directory: a function of the task that changes it must not move the run's folder.
     with contextlib.chdir("."):
         task = restore_task(experiment.task, data_version)

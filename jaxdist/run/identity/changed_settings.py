@@ -133,8 +133,7 @@ def _compare_options(config: Config, stored: StoredRun) -> list[Difference]:
     old = conceal(stored.keywords)
     if config.function is not None:
         recorded = recorded_options.Options(old)
-        path = stored.record["config"]
-        old = dict(recorded_options.convert(recorded, config.function, config_path=path).keywords)
+        old = dict(recorded_options.convert(recorded, config.function, stored.record).keywords)
     if not config.source:
         old = upgrade_signature(old, config)
     old = add_defaults(old, config.experiment, new)

@@ -101,7 +101,14 @@ class SiteExchange:
 
 def _check_kinds(agreed: Sequence[Any], mine: Any) -> None:
     """Rejects tables that cannot be read in the way on which the sites have agreed."""
-    theirs, every = (dataset.common_to(sites, "") for sites in (agreed, [*agreed, mine]))
+    theirs = dataset.common_to(agreed, "")
+    _, own_kinds, *_ = mine[0]
+    if different := sorted({*theirs.kinds} ^ {*own_kinds}):
+        raise Refused(
+            f"only this site or only the training has the columns {', '.join(different)}: use the columns "
+            "with which the training began, or begin a new one, in new folders and without continue_from"
+        )
+    every = dataset.common_to([*agreed, mine], "")
     for name, kind in theirs.kinds.items():
         if every.kinds[name] != kind:
             raise Refused(

@@ -16,6 +16,8 @@ from stored_runs import RELEASES, STOP, assert_same, expected, lines, shell, unp
 
 import jaxdist as jd
 from jaxdist.cli.main import main
+from jaxdist.run.config import config_file
+from jaxdist.run.config.recorded_options import Options, convert
 from jaxdist.storage.metric_records import MEASURED
 
 WITHOUT_FINGERPRINT = "bf92eb5", "357d14c", "b5f7793"
@@ -104,6 +106,20 @@ def test_an_updated_config_evaluates_exports_and_resumes(name):
     assert {"step", "loss"} < shared
     assert_same({key: then[key] for key in shared}, last)
     shell("eval", name)
+
+
+@pytest.mark.parametrize(
+    ("metric", "stored", "converted"),
+    [
+        ("r2", {}, {"max_gradient_norm": 0}),
+        ("r2", {"max_gradient_norm": None}, {"max_gradient_norm": None}),
+        ("auc", {}, {}),
+    ],
+)
+def test_a_regression_that_was_stored_without_a_norm_is_not_clipped(metric, stored, converted):
+    config = config_file.load(CONFIGS / "table.py")
+    record = {"config": "configs/table.py", "better": {"test": {metric: "higher"}}}
+    assert convert(Options(stored), config.experiment, record).keywords == converted
 
 
 @pytest.mark.slow

@@ -74,7 +74,7 @@ def test_the_encoding_is_that_of_all_rows_and_a_later_site_adopts_it(tmp_path):
         (
             {"weight": [*range(40)]},
             {},
-            "only one of a table of site 1 and a table of site 0 .* weight",
+            "only the training has the columns weight",
         ),
         ({"age": ["old", "young"] * 20}, {}, "age holds numbers"),
         ({"age": [f"{x} months" for x in AGES[0]]}, {}, "age has the unit .* and months"),
