@@ -44,18 +44,17 @@ def _call_on_each_device(
 def _call_on_first_device(
     primitive: Primitive, params: dict[str, Any], *_: jax.ShapeDtypeStruct
 ) -> Replacement | None:
-    axes = jax.sharding.get_abstract_mesh().auto_axes
-    if not axes:
+    if not jax.sharding.get_abstract_mesh().auto_axes:
         return None
 
     def call_if_first(number: jax.Array, operands: tuple[jax.Array, ...]) -> list[jax.Array]:
         zeros = [jnp.zeros(x.shape, x.dtype) for x in params.get("result_avals", ())]
         is_first = jnp.all(number == 0)
         results = lax.cond(is_first, lambda: primitive.bind(*operands, **params), lambda: zeros)
-        return [lax.psum(x, axes).astype(x.dtype) for x in results]
+        return [x[None] for x in results]
 
     def call(*operands: jax.Array) -> list[jax.Array]:
-        on_devices = layout.on_shards(call_if_first, (layout.along(0), jax.P()), jax.P())
-        return on_devices(layout.device_numbers(), operands)
+        on_devices = layout.on_shards(call_if_first, (layout.along(0), jax.P()), layout.along(0))
+        return [x[0] for x in on_devices(layout.device_numbers(), operands)]
 
     return call
