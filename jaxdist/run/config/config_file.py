@@ -291,27 +291,27 @@ def read_recorded(
     if config is None:
         _check_signed_by_user(folder, record)
     with point_to_changelog(folder):
-        made = read(
+        recorded_config = read(
             path,
             get_arguments(record),
             keywords=keywords,
             record=record,
             data_version=read_data_version(folder),
         )
-    made = with_inputs_of(made, folder)
+    recorded_config = with_inputs_of(recorded_config, folder)
     now = {
-        "source": made.source,
-        "modules": made.modules,
+        "source": recorded_config.source,
+        "modules": recorded_config.modules,
         "versions": package_versions.environment_versions(),
     }
     if lines := provenance.list_changes(record, now):
-        if keywords and credentials.conceal_text(made.source) != record["source"]:
+        if keywords and credentials.conceal_text(recorded_config.source) != record["source"]:
             lines = [
                 *lines,
                 "the options keep their recorded values, whatever their defaults are now",
             ]
         log(f"changed since {folder} was created: {'; '.join(lines)}")
-    return made
+    return recorded_config
 
 
 def with_inputs_of(config: Config, folder: Path) -> Config:

@@ -326,7 +326,8 @@ def _of_site(
     else:  # The rows count in the mean of the updates, and not in the loss, whose scale Adam would undo.
         examples = {**stream.examples, "weight": np.ones_like(stream.examples["weight"])}
         stream = dataclasses.replace(stream, examples=examples)
-    first, report_of = site.site * task.stream.workers, task.report
+    first = site.site * task.stream.workers
+    report_of = task.report
     assert report_of is not None
     return task._replace(
         stream=stream,
