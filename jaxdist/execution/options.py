@@ -64,6 +64,8 @@ class Execution(NamedTuple):
         accelerators and over several processes, unless `reproducible` is set.
       compiler_options: options of XLA for the training step, as for `jax.jit`. They take precedence over
         jaxdist's own defaults for GPUs, and the value None leaves an option at XLA's default.
+      allow: the name of a refusal to switch off, or several names. An error about a loss that probably does
+        not train as it is meant to ends with its name. An ordinary correct program needs none.
     """
 
     accumulate: int = 1
@@ -82,6 +84,7 @@ class Execution(NamedTuple):
     metrics: Literal["mean", "workers"] = "mean"
     spread_examples: SpreadExamples = False
     compiler_options: Mapping[str, Any] | None = None
+    allow: str | Sequence[str] = ()
 
     def make_mesh(
         self,

@@ -117,3 +117,9 @@ CASES = {
 def test_a_wrong_argument_is_named(message):
     with pytest.raises(jd.Refused, match=message):
         CASES[message]()
+
+
+@pytest.mark.parametrize("allow", ["everything", ["split_batch", "typo"], True])
+def test_allow_takes_only_the_names_of_refusals(allow):
+    with pytest.raises(jd.Refused, match=r"allow=.*: expected one or several of .*split_batch"):
+        jd.execute(jd.all_reduce(optax.sgd(0.1)), lambda w, x: w.sum(), allow=allow)

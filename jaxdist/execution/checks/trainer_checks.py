@@ -13,6 +13,7 @@ from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.execution import detectors, program
 from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.checks.allowed import refuse_unless_allowed
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.model_calls import loss_arguments
@@ -147,9 +148,11 @@ class TrainerChecks:
         return self._measured
 
     def show(self, findings: list[detectors.Finding]) -> None:
-        """Warns of the findings that were not shown before."""
+        """Raises the first refusal, and warns of the other findings that were not shown before."""
         for finding in findings:
-            if not finding.affects_result:
+            if finding.refusal:
+                refuse_unless_allowed(finding.refusal, finding.warning, self._spec.execution.allow)
+            elif not finding.affects_result:
                 self.warn_once(finding.warning)
             elif finding.warning and finding.warning not in self._shown_warnings:
                 warn(finding.warning)

@@ -19,6 +19,7 @@ class Finding(NamedTuple):
     microbatch_effect: str = ""  # Why another `accumulate` would give another model.
     is_certain: bool = True
     affects_result: bool = True
+    refusal: str = ""  # With this name, of `REFUSALS`, the warning is an error.
 
 
 class TracedStep(NamedTuple):

@@ -46,6 +46,7 @@ FIELD_CLASSES = {
     "execution.metrics": Kind.MONITORING,
     "execution.spread_examples": Kind.EXECUTION,
     "execution.compiler_options": Kind.EXECUTION,
+    "execution.allow": Kind.EXECUTION,
     "joint": Kind.AGREEMENT,
     "joint.folder": Kind.EXECUTION,
     "joint.site": Kind.AGREEMENT,

@@ -67,6 +67,7 @@ HARMLESS = {
     "execution.metrics": "workers",
     "execution.spread_examples": True,
     "execution.compiler_options": {"xla_embed_ir_in_executable": True},
+    "execution.allow": "split_batch",
     "joint.folder": "moved",
     "joint.deadline_seconds": 0.2,
     "joint.min_sites": None,
