@@ -8,6 +8,7 @@ import numpy as np
 import references
 
 import jaxdist as jd
+from jaxdist.adapter.split_model import merge
 
 
 def mesh_of(devices):
@@ -41,13 +42,18 @@ def trajectory(algorithm, data, *, devices, steps, dtype=np.float64, parts=(), *
     return *follow(trainer, data, steps=steps, dtype=dtype, parts=parts), trainer
 
 
+def read_global_model(trainer, state):
+    """The readout without the steps of an open round, as the references compute it."""
+    return merge(trainer.programs.readout(state))
+
+
 def follow(trainer, data, *, steps, dtype=np.float64, parts=()):
     """Points and readouts before every step."""
     state = trainer.init(cases.start(data.dimension, dtype, parts=parts))
     points, readouts = [], []
     for t in range(steps + 1):
         points.append(cases.flat(trainer.gradient_at(state)))
-        readouts.append(cases.flat(trainer.readout(state)))
+        readouts.append(cases.flat(read_global_model(trainer, state)))
         if t < steps:
             state, _ = trainer.step(state, batch(data, t, dtype))
     return np.stack(points), np.stack(readouts)

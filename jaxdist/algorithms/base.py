@@ -152,8 +152,11 @@ class Features(NamedTuple):
       not_joint: why it has no outer step, if there is a particular reason.
       rebuild: `rebuild(change)` -> the same wrappers around `change(algorithm)` of the algorithm inside them.
         None means it is not the result of a built-in wrapper.
-      readout_period: the readout takes in the workers' progress only after multiples of this many steps.
+      readout_period: `Algorithm.readout` changes only after multiples of this many steps.
       waits_for_server: whether workers wait for an outer step of `jd.asynchronous_local`.
+      round_steps: the length of a round. Within one, `trainer.readout` aggregates the workers' models.
+      aggregate: `aggregate(delta, step)` -> the aggregate of the workers' model deltas within a round. None
+        means their mean, or with `is_robust` their median.
     """
 
     is_robust: bool = False
@@ -163,6 +166,8 @@ class Features(NamedTuple):
     rebuild: Callable[..., Any] | None = None
     readout_period: int = 1
     waits_for_server: bool = False
+    round_steps: int = 1
+    aggregate: Callable[[Params, jax.Array], Params] | None = None
 
 
 REPLACED = (

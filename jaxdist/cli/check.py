@@ -40,11 +40,12 @@ def run(
     from jaxdist.run.config import config_file, data_summary, flag_names, operational
     from jaxdist.run.identity import comparison, messages
     from jaxdist.run.loop.history import is_run_finished
-    from jaxdist.run.loop.unused_steps import describe_unused_steps
+    from jaxdist.run.loop.unused_steps import check_private_length
     from jaxdist.run.loop.watched_metric import check_plateau
     from jaxdist.run.privacy.planning import fill_in_clip_norm
     from jaxdist.run.privacy.preview import list_remarks, preview_statement
     from jaxdist.run.sites.hook import describe_start
+    from jaxdist.storage.stored_run import StoredRun
 
     data_version = config_file.read_data_version(workdir) if workdir else None
     made = config_file.read(config, arguments, data_version=data_version)
@@ -63,6 +64,8 @@ def run(
         state = trainer.abstract_state(checked.initial)
         check_next_step(batch, trainer, state)
         check_plateau(planned, state)
+        if not workdir or StoredRun.observe(workdir).steps != planned.steps:
+            check_private_length(planned, state)
         trainer.compiled.lower(state, trainer.put_batch(batch))
         if workdir:
             start = comparison.read_start(made, workdir)
@@ -73,9 +76,6 @@ def run(
             if changed:
                 warn(f"the run would continue with a change: {changed}")
         statement = preview_statement(made, workdir)
-    unused_steps = describe_unused_steps(planned)
-    if unused_steps:
-        warn(flag_names.as_flags(unused_steps, made.keywords))
     for name, value in made.keywords.items():
         if name == "steps" and value != planned.steps:
             printing.row(name, f"{planned.steps} in the run, although --steps is {value}")

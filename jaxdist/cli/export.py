@@ -459,12 +459,11 @@ def program(
 def _metrics_with_int8(saved: "RestoredRun") -> dict[str, tuple[float, float]]:
     """The metrics of all evaluations, with the parameters as they are and as int8."""
     from jaxdist.run.evaluation.evaluate import evaluator_of
-    from jaxdist.run.experiment import trainer_of
     from jaxdist.run.export.int8_weights import from_int8, to_int8
     from jaxdist.storage.metric_records import metric_names
 
     made = saved.experiment
-    trainer = trainer_of(made)
+    trainer = saved.trainer
 
     def narrow(state: Any) -> Any:
         return from_int8(to_int8(trainer.programs.readout(state)))

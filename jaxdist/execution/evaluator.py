@@ -53,7 +53,7 @@ class Evaluator:
         if layouts not in self._readout_programs:
             self._readout_programs[layouts] = self._build_readout_program()
         spec, placer, of_readout = self._readout_programs[layouts]
-        params = self._programs.readout(state)
+        params = self._programs.full_readout(state)
         if spec is not self._spec and self._spec.axes.user is not None:
             params = self._spec.axes.user.move_model(params, spec.axes.layouts)
 

@@ -335,11 +335,14 @@ class Trainer:
     def evaluated_at(self, state: State) -> Params:
         """The parameters at which each worker's model is evaluated: leaves `[workers, ...]`."""
         checks.check_state(state)
-        return merge(self._to_user_mesh(self.programs.evaluated_at(state)))
+        return merge(self._to_user_mesh(self.programs.full_evaluated_at(state)))
 
     @under_any_mesh
     def readout(self, state: State[ModelT], *, share_frozen: bool = False) -> ModelT:
         """The readout: the global or averaged model, whose parameters you evaluate and deploy.
+
+        Within a round of local steps it is the aggregate of the workers' models, so it has every step. Under
+        `jd.privacy` it is the global model of the last round, because only that has its noise.
 
         Args:
           state: the current state; not donated.
@@ -347,7 +350,7 @@ class Trainer:
             `steps`, but not after `compiled` or another function that donates the whole state.
         """
         checks.check_state(state)
-        model = self.programs.readout(state)
+        model = self.programs.full_readout(state)
         if not share_frozen:
             model = frozen.copy_frozen(model)
         if self.spec.axes.user is not None:

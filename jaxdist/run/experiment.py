@@ -1,5 +1,6 @@
 """The definition of an experiment, and the trainer made from it."""
 
+import copy
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -274,8 +275,12 @@ def trainer_of(
     clipping = None
     if experiment.privacy is not None:
         clipping = (get_clip_norm(experiment), records_of(experiment.task.stream).order.batch_size)
+    algorithm = experiment.algorithm
+    # Only the end of a round has the model of all sites, and the one that a privacy statement is about.
+    if experiment.privacy is not None or experiment.joint is not None:
+        algorithm = algorithm._replace(features=algorithm.features._replace(round_steps=1))
     return build_trainer(
-        experiment.algorithm,
+        algorithm,
         experiment.task.loss_fn,
         workers=workers or experiment.workers,
         mesh=mesh,
@@ -291,6 +296,16 @@ def trainer_of(
         clipping=clipping,
         is_of_run=True,
     )
+
+
+def include_open_round(trainer: Trainer) -> Trainer:
+    """The trainer whose programs read the models with all steps, and not those of the last round."""
+    trainer = copy.copy(trainer)
+    programs = trainer.programs
+    trainer.programs = programs._replace(
+        readout=programs.full_readout, evaluated_at=programs.full_evaluated_at
+    )
+    return trainer
 
 
 def make_experiment_mesh(experiment: Experiment, devices: Sequence[Any] | None = None) -> Mesh:

@@ -5,6 +5,7 @@ from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stocha
 from jaxdist.errors import Refused
 from jaxdist.sites.settings import Joint
 from jaxdist.topology import Topology
+from jaxdist.utils.arguments import suggest_multiples
 from jaxdist.utils.policies import ALL_BY_DEFAULT, Identity
 
 
@@ -46,10 +47,9 @@ def check_joint(
             f"workers={workers} cannot be divided evenly among sites={joint.sites}; write workers={rounded}"
         )
     if steps % outer.period:
-        rounded = -(-steps // outer.period) * outer.period
         raise Refused(
             f"steps={steps} is not a multiple of period={outer.period}: the sites would end with different "
-            f"models; write steps={rounded}"
+            f"models; write {suggest_multiples('steps', steps, outer.period)}"
         )
     if joint.continue_at is not None:
         _check_first_step(joint, joint.continue_at, outer, steps)

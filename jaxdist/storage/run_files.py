@@ -42,6 +42,9 @@ END = "end"
 
 # In the `extra` of a checkpoint: whether the run has ended with it.
 IS_LAST = "is_last"
+# Likewise: it is within a round, and its model is the aggregate of the workers. Without this mark, its model
+# is the global one, which is what a periodic evaluation has measured.
+HAS_ALL_STEPS = "has_all_steps"
 # Likewise: a stop has broken off the evaluation of its step, which the next start repeats.
 INTERRUPTED_EVALUATION = "interrupted_evaluation"
 # Likewise: a hook, such as the exchange of a site, has not finished its step, which the next start does.

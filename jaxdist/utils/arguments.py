@@ -228,3 +228,13 @@ def log_of(log: Any, *, verbose: bool = True) -> Callable[[str], Any]:
     if not callable(log):
         raise Refused(f"log={log!r}: expected a function; write for example log=logger.info")
     return log
+
+
+def suggest_multiples(name: str, value: int, divisor: int) -> str:
+    """The nearest positive multiples of a divisor below and above a value, as arguments to write.
+
+    >>> suggest_multiples("steps", 25, 10), suggest_multiples("steps", 4, 10)
+    ('steps=20 or steps=30', 'steps=10 or steps=20')
+    """
+    lower = max(value - value % divisor, divisor)
+    return f"{name}={lower} or {name}={lower + divisor}"

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import pytest
 import references
+from trajectories import read_global_model
 
 import jaxdist as jd
 from jaxdist.data import Stream
@@ -45,7 +46,7 @@ def test_a_client_pool_equals_the_reference_in_which_each_is_a_worker(x64, corre
     for t in range(steps):
         ids = drawn(t // ROUND)
         state, metrics = trainer.step(state, {k: v[ids] for k, v in data.arrays(t).items()})
-        readouts.append(np.asarray(trainer.readout(state)))
+        readouts.append(np.asarray(read_global_model(trainer, state)))
         losses.append(float(metrics["loss"]))
     cohorts = [drawn(r)[drawn.delivers(r)].tolist() for r in range(steps // ROUND)]
     trace = references.REFERENCES["federated"](

@@ -110,7 +110,7 @@ def elastic_averaging(
 
     Returns:
       An `Algorithm`. Shared state: `ElasticAveragingShared`. State of each worker: `ElasticAveragingLocal`.
-      The readout is the center.
+      The readout is the center; between two exchanges without a clock, it is the mean of the workers.
 
     Raises:
       Refused: the period is below 1, the attraction is outside (0, 1], `inner` is not an optax optimizer, or
@@ -118,8 +118,8 @@ def elastic_averaging(
 
     Communication:
       One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
-      float32 parameters. With a clock, one all-gather of size(params) bytes per step. The readout needs no
-      communication.
+      float32 parameters. With a clock, one all-gather of size(params) bytes per step. A readout between two
+      exchanges is one all-reduce.
 
       With a clock it reports the metrics of `downpour`; a version is a change of the center, and staleness
       counts the changes since a worker's last exchange. An idle worker computes nothing if it has a device of
@@ -195,7 +195,7 @@ def elastic_averaging(
         bytes_per_step=bytes_per_step,
         resize=AVERAGED,
         synchronization=waiting.everyone(period=period),
-        features=Features(readout_period=period),
+        features=Features(readout_period=period, round_steps=period),
         rooms=(ElasticAveragingShared, ElasticAveragingLocal),
         inner=inner,
     )

@@ -4,8 +4,9 @@ A wrapper adds its own part to the state and updates it. Whatever concerns more 
 here, on the whole state, so no wrapper has to know another:
 
 - A worker that has dropped out keeps its state, and counts in no mean.
-- The readout is built in one order: the algorithm's own readout, the aggregate of the mutable and the
-  personal arrays, their EMA, and last the pruning masks. A worker's own model comes from the same parts.
+- The readout is built in one order: the algorithm's own readout, the steps of an open round, the aggregate
+  of the mutable and the personal arrays, their EMA, and last the pruning masks. A worker's own model comes
+  from the same parts.
 - In a private run every message is rejected, except those that are known to reveal nothing.
 """
 
@@ -22,6 +23,7 @@ from jaxdist.adapter.roles import Untrained
 from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
 from jaxdist.algorithms.features import partition, personal, skips, sparsity, statistics
 from jaxdist.algorithms.features.faulty import among_present, step_present_workers
+from jaxdist.algorithms.features.open_round import add_open_round
 from jaxdist.algorithms.features.partitioned_algorithm import with_untrained
 from jaxdist.algorithms.features.timed import timed
 from jaxdist.algorithms.local_updates import privacy
@@ -69,6 +71,17 @@ def compose(
         restart_at=partial(_readout, algorithm, is_deployed=False),
         evaluated_at=partial(_read_worker_model, algorithm),
         outer_step=outer,
+    )
+
+
+def with_all_steps(composed: Algorithm) -> Algorithm:
+    """A result of `compose` whose models also have the steps of an open round, at the cost of a message."""
+    readout: Callable[..., Params] = composed.readout
+    evaluated_at: Callable[..., Params] | None = composed.evaluated_at
+    assert evaluated_at is not None, "see compose"
+    return composed._replace(
+        readout=partial(readout, has_all_steps=True),
+        evaluated_at=partial(evaluated_at, has_all_steps=True),
     )
 
 
@@ -179,11 +192,13 @@ def _readout_scope(algorithm: Algorithm, state: State) -> Iterator[None]:
         yield
 
 
-def _readout(algorithm: Algorithm, state: State, *, is_deployed: bool) -> Params:
+def _readout(
+    algorithm: Algorithm, state: State, *, is_deployed: bool, has_all_steps: bool = False
+) -> Params:
     """The global model: the one to deploy, or else the one from which new workers start."""
     with _readout_scope(algorithm, state):
         if is_deployed:
-            trained = _read_common_params(algorithm, state)
+            trained = _read_common_params(algorithm, state, has_all_steps=has_all_steps)
         else:
             restart_at = algorithm.restart_at or algorithm.readout
             trained = restart_at(_unwrap(state))
@@ -198,23 +213,28 @@ def _readout(algorithm: Algorithm, state: State, *, is_deployed: bool) -> Params
     return partition.assemble_model(state, trained, mutable)
 
 
-def _read_common_params(algorithm: Algorithm, state: State) -> Params:
+def _read_common_params(algorithm: Algorithm, state: State, *, has_all_steps: bool) -> Params:
     """The deployed value of the parameters that the algorithm trains."""
     inner_state = _unwrap(state)
-    params = sparsity.prune_readout(algorithm.readout(inner_state), inner_state)
+    params = algorithm.readout(inner_state)
+    if has_all_steps:
+        params = add_open_round(algorithm, params, inner_state)
+    params = sparsity.prune_readout(params, inner_state)
     if algorithm.restart_at is None or not sparsity.has_other_masks(params, inner_state):
         return params
     return sparsity.copy_zeros(params, algorithm.restart_at(inner_state))
 
 
-def _read_worker_model(algorithm: Algorithm, state: State) -> Params:
+def _read_worker_model(
+    algorithm: Algorithm, state: State, *, has_all_steps: bool = False
+) -> Params:
     """The model of this worker, with its own mutable and personal arrays."""
     inner_state = _unwrap(state)
     has_personal = personal.find_part(state) is not None
     if has_personal and algorithm.bank is not None:
         # The worker's parameters are those of whichever client it runs, so all clients share the readout.
         with _readout_scope(algorithm, state):
-            trained = _read_common_params(algorithm, state)
+            trained = _read_common_params(algorithm, state, has_all_steps=has_all_steps)
     else:
         evaluated_at = algorithm.evaluated_at or algorithm.gradient_at
         trained = sparsity.prune_worker(evaluated_at(inner_state), inner_state)

@@ -33,9 +33,9 @@ def block_momentum(
         y    = z, with nesterov z + b D;  x_i <- y
 
     The mean model delta is W times smaller than the sum over the workers; a momentum of 1 - 1/W compensates
-    for that over time. The readout is z. With `nesterov`, y follows the trajectory of `diloco` with
-    `outer=optax.sgd(c, momentum=b, nesterov=True)`, whose readout is y. The state of `inner` stays on its
-    worker and is not reset.
+    for that over time. After a block, the readout is z. With `nesterov`, y follows the trajectory of `diloco`
+    with `outer=optax.sgd(c, momentum=b, nesterov=True)`, whose readout is y. The state of `inner` stays on
+    its worker and is not reset.
 
     Args:
       inner: the local optimizer. It sees one worker's gradients and never communicates.
@@ -55,7 +55,7 @@ def block_momentum(
 
     Communication:
       One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
-      float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout.
+      float32 parameters, twice that for bfloat16 ones. A readout within a round is one more all-reduce.
 
     Example:
       >>> import jax.numpy as jnp, jaxdist as jd

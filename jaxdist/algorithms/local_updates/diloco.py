@@ -107,8 +107,8 @@ def diloco(
 
     Communication:
       One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
-      float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout. With
-      a compressor, its payload instead, as in `all_reduce`.
+      float32 parameters, twice that for bfloat16 ones. With a compressor, its payload instead, as in
+      `all_reduce`. A readout within a round is one more all-reduce.
 
     Example:
       >>> import jaxdist as jd
@@ -198,7 +198,7 @@ def diloco(
         rooms=(DilocoShared, DilocoLocal),
         outer_step=site_rounds,
         inner=inner,
-        features=Features(is_robust=is_robust, readout_period=period),
+        features=Features(is_robust=is_robust, readout_period=period, round_steps=period),
     )
 
 

@@ -349,7 +349,12 @@ def _federated(
         outer_step=rounds._replace(update=update_at_site) if suits_sites else None,
         inner=inner,
         bank=clients.make_pool(local_steps, has_controls=has_controls),
-        features=Features(is_robust=rounds.reducer is not None, readout_period=local_steps),
+        features=Features(
+            is_robust=rounds.reducer is not None,
+            readout_period=local_steps,
+            round_steps=local_steps,
+            aggregate=lambda d_i, step: clients.aggregate_deltas(d_i, step // local_steps),
+        ),
     )
 
 

@@ -14,6 +14,8 @@ from jaxdist.algorithms.local_updates.client_sampling import Cohort, cohort
 from jaxdist.algorithms.local_updates.privacy import shortened
 from jaxdist.algorithms.periodic import every
 from jaxdist.communication import reduction
+from jaxdist.communication.reduction import robust
+from jaxdist.communication.reduction.robust_sharded import robust_reducer
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_number, is_count
@@ -103,6 +105,15 @@ class Clients(NamedTuple):
         total = weights.sum()
         share = (weights * present / jnp.where(total > 0, total, 1))[worker.index()]
         return jax.tree.map(lambda d: share.astype(d.dtype) * d, d)
+
+    def aggregate_deltas(self, d: Params, round: jax.Array) -> Params:
+        """The weighted mean of the clipped model deltas so far; under a robust aggregator, their median."""
+        d = self.clip_delta(d)
+        if self.reducer is None:
+            return reduction.mean(self.weight_delta(d, round))
+        among = None if self.per_round is None else self.sample_workers(round)
+        median, _ = robust_reducer(robust.median()).mean(d, reduction.Residual((), ()), among=among)
+        return median
 
     def relative_weights(self) -> jax.Array:
         """The weights of this worker's clients, divided by the mean of all: [clients / workers]."""

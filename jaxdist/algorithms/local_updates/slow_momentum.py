@@ -71,7 +71,7 @@ def slow_momentum(
 
     Communication:
       One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
-      float32 parameters, twice that for bfloat16 ones. No communication in between, or for the readout.
+      float32 parameters, twice that for bfloat16 ones. A readout within a round is one more all-reduce.
 
     Example:
       >>> import jaxdist as jd

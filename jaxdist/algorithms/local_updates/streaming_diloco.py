@@ -153,8 +153,8 @@ def streaming_diloco(
 
     Communication:
       One all-reduce every period / F steps, of one fragment's model delta in at least float32: about
-      size(params) / F bytes for float32 parameters. No communication in between, or for the readout. With a
-      compressor, its payload instead, as in `all_reduce`.
+      size(params) / F bytes for float32 parameters. With a compressor, its payload instead, as in
+      `all_reduce`. The readout is z after whole periods, and otherwise the workers' mean: one all-reduce.
 
     Example:
       >>> import jaxdist as jd
@@ -285,7 +285,7 @@ def _streaming(
         variants=Variants(turns.fragments + 1, turns.branch_to_send) if turns.delay else None,
         rooms=(StreamingDilocoShared, StreamingDilocoLocal),
         inner=inner,
-        features=Features(readout_period=turns.spacing),
+        features=Features(readout_period=turns.spacing, round_steps=turns.period),
     )
 
 

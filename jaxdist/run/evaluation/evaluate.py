@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple
 
 import jax
@@ -20,7 +20,7 @@ from jaxdist.run.evaluation.eval_batches import in_microbatches
 from jaxdist.run.evaluation.eval_step import Measure, measure_on
 from jaxdist.run.evaluation.one_evaluation import EvaluationRunner, WorkerModels
 from jaxdist.run.evaluation.process_shares import check_same_data
-from jaxdist.run.experiment import Experiment
+from jaxdist.run.experiment import Experiment, include_open_round
 from jaxdist.run.memory import is_large
 from jaxdist.storage.metric_records import DISTANCE
 from jaxdist.tasks.base import Evaluation, WithBaseline
@@ -68,6 +68,14 @@ class Evaluator:
         measures = measures or measures_of(evaluations, trainer, seed=seed)
         self._trainer = trainer
         self._every = every
+        self._build_for = partial(
+            Evaluator,
+            evaluations,
+            seed=seed,
+            every=every,
+            measures=measures,
+            evaluate_workers=evaluate_workers,
+        )
         self._points_of = frozen.wrap_to_share_frozen(trainer.programs.evaluated_at)
         self._of_state = _compile_point_programs(self._points_of)
         self._checksum_of_state = jax.jit(lambda x: checksum_model(trainer.programs.readout(x)))
@@ -101,8 +109,27 @@ class Evaluator:
         ]
         return names if names or last or step % self._every == 0 else None
 
+    def has_all_steps(self, step: int, *, is_last: bool) -> bool:
+        """Whether the run's model of a step is the aggregate of the workers within a round.
+
+        A periodic evaluation measures the global model instead, which crosses no link between the workers.
+        """
+        is_within_round = step % self._trainer.algorithm.features.round_steps != 0
+        return is_within_round and (is_last or self.due(step, last=False) is None)
+
+    @cached_property
+    def _with_all_steps(self) -> "Evaluator":
+        evaluator = self._build_for(include_open_round(self._trainer))
+        evaluator._baseline_metrics = self._baseline_metrics
+        return evaluator
+
     def measure(
-        self, state: PyTree, names: Sequence[str], merged: dict[str, PyTree] | None = None
+        self,
+        state: PyTree,
+        names: Sequence[str],
+        merged: dict[str, PyTree] | None = None,
+        *,
+        has_all_steps: bool = False,
     ) -> dict[str, float]:
         """Returns numbers by `NAME/METRIC`, `NAME/worst_METRIC` and `consensus_distance`.
 
@@ -113,7 +140,11 @@ class Evaluator:
           state: the state of the trainer.
           names: the evaluations to run.
           merged: gets the merged results of each evaluation.
+          has_all_steps: whether the readout has the steps of an open round.
         """
+        if has_all_steps:
+            return self._with_all_steps.measure(state, names, merged)
+
         runners = {name: self._runners[name] for name in names}
         # This comes first, so that the model before training is gone when the readout is made.
         for name in names:
@@ -156,8 +187,10 @@ class Evaluator:
                 merged[name] = results[name].whole
         return {**record, DISTANCE: float(consensus)}
 
-    def checksum_readout(self, state: PyTree) -> int:
+    def checksum_readout(self, state: PyTree, *, has_all_steps: bool = False) -> int:
         """A number that changes when the readout does. All processes call this."""
+        if has_all_steps and self._trainer.algorithm.features.round_steps > 1:
+            return self._with_all_steps.checksum_readout(state)
         if is_large(self._trainer, state):  # There may be no room for the readout.
             return int(self._checksum_of_state(state))
         return int(_CHECKSUM(self._trainer.programs.readout(state)))

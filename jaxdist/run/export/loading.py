@@ -25,12 +25,15 @@ from jaxdist.run.export.exported_model import Model
 from jaxdist.run.export.model_files import (
     ABOUT,
     CLIENT_READOUT,
+    FULL,
     PARAMS,
     PREDICT,
     READOUT,
     SERVED_PARAMS,
     locate_file,
+    locate_readout,
     read_about,
+    select_full,
 )
 from jaxdist.run.export.stored_readout import read_params
 from jaxdist.run.export.unfinished_runs import warn_if_unfinished
@@ -38,6 +41,8 @@ from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import resolve_step
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import loaded_models, paths, privacy_status
+from jaxdist.storage.run_files import HAS_ALL_STEPS
+from jaxdist.storage.stored_run import StoredRun
 from jaxdist.storage.tensor_writing import TYPES
 from jaxdist.type_aliases import ModelOrFunction, ModelT
 from jaxdist.utils.any_mesh import under_any_mesh
@@ -112,13 +117,8 @@ def read_model(
     if is_export:
         data = _read_exported_params(root, about)
         saved_step = about["step"]
-    elif worker is not None and about.get("clients"):
-        data, saved_step = _read_client_params(root, source, about, worker, step=step)
     else:
-        readout = about.get("readout") or paths.read(locate_file(source, READOUT, about))
-        data, saved_step = read(root, about["arrays"], readout, step, about.get("format", 3))
-        if worker is not None:
-            data = _insert_personal_params(root, about, data, worker, step=saved_step)
+        data, saved_step = _read_run_params(root, source, about, step, worker, read)
 
     model = Model(
         step=saved_step,
@@ -137,6 +137,39 @@ def read_model(
     if has_heads and worker is None:
         return _offer_all_heads(model, root)
     return model
+
+
+def _read_run_params(
+    root: Path,
+    source: Path,
+    about: Mapping[str, Any],
+    step: int | None,
+    worker: int | str | None,
+    read: Callable[..., tuple[list[Any], int]],
+) -> tuple[list[Any], int]:
+    """The parameters of the model that a checkpoint stands for, and its step."""
+    stored = StoredRun(root, {})
+
+    def is_full(step: int | None) -> bool:
+        if FULL not in about:
+            return False
+        extra = stored.read_extra(step or stored.saved_step or 0)
+        return bool(extra.get(HAS_ALL_STEPS))
+
+    variant = select_full(about) if is_full(step) else about
+    if worker is not None and variant.get("clients"):
+        data, saved_step = _read_client_params(root, source, variant, worker, step=step)
+    else:
+        readout = variant.get("readout") or paths.read(locate_readout(source, READOUT, variant))
+        data, saved_step = read(root, variant["arrays"], readout, step, about.get("format", 3))
+        if worker is not None:
+            data = _insert_personal_params(root, about, data, worker, step=saved_step)
+
+    if is_full(saved_step) != is_full(
+        step
+    ):  # The newest checkpoint was damaged, or a newer one has come.
+        return _read_run_params(root, source, about, saved_step, worker, read)
+    return data, saved_step
 
 
 def _read_description(root: Path, source: Path) -> dict[str, Any]:
@@ -173,7 +206,7 @@ def _read_client_params(
     """The parameters of one client's model, and their step."""
     clients = about["clients"]
     index = _find_client(root, about, worker, clients["count"])
-    readout = clients["readout"] or paths.read(locate_file(source, CLIENT_READOUT, about))
+    readout = clients["readout"] or paths.read(locate_readout(source, CLIENT_READOUT, about))
     row, slot = divmod(index, clients["count"] // clients["workers"])
     indices = [np.int32(row), np.int32(slot)]
     return read_params(root, clients["arrays"], readout, step, about["format"], indices)

@@ -15,6 +15,7 @@ from jax.sharding import Mesh
 
 from jaxdist.adapter.filling import list_ties, make_key, unwrap_frozen_keys
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.compose import with_all_steps
 from jaxdist.algorithms.features.personal import with_one_client
 from jaxdist.checkpoint import orbax_arrays
 from jaxdist.execution import program
@@ -32,10 +33,13 @@ from jaxdist.run.export.model_files import (
     ABOUT,
     CLIENT_READOUT,
     FOLDER,
+    FULL,
     PREDICT,
     READOUT,
     locate_file,
+    locate_readout,
     read_about,
+    select_full,
 )
 from jaxdist.run.export.parameter_names import flatten_without_keys, list_names
 from jaxdist.run.export.portable_programs import is_readable, make_shape, serialize_function
@@ -82,11 +86,15 @@ def write_programs(
         return False
 
     params = jax.eval_shape(trainer.programs.readout, state)
-    client_readout = None
+    spec = trainer.spec
     try:
-        readout = _serialize_readout(trainer, params, _read_out)
-        if task.untrained.personal:
-            client_readout = _serialize_readout(trainer, params, _read_client, index_count=2)
+        readouts, functions = _serialize_readouts(spec, params)
+        if spec.algorithm.features.round_steps > 1:
+            variant = f"{FULL}_"
+            full_spec = spec._replace(algorithm=with_all_steps(spec.algorithm))
+            full_readouts, full_functions = _serialize_readouts(full_spec, params)
+            readouts[FULL] = {**full_readouts, "variant": variant}
+            functions |= {variant + name: x for name, x in full_functions.items()}
     except Exception as error:  # A readout may call the host.
         log(
             f"the readout cannot be stored ({type(error).__name__}), so an export will need --config"
@@ -100,24 +108,10 @@ def write_programs(
         "read": [*task.read],
         "parameters": list_names(flatten_without_keys(params)),
         "ties": list_ties(params),
-        "arrays": readout.arrays,
         "format": manifest.FORMAT,
-        "readout": readout.operations,
+        **readouts,
     }
-    functions = {
-        PREDICT: _serialize_predict(task, params, trainer.spec.axes.names),
-        READOUT: readout.function,
-    }
-    if client_readout is not None:
-        functions[CLIENT_READOUT] = client_readout.function
-        bank = trainer.algorithm.bank
-        about["first"] = trainer.spec.first
-        about["clients"] = {
-            "count": bank.clients if bank else trainer.workers,
-            "workers": trainer.workers,
-            "arrays": client_readout.arrays,
-            "readout": client_readout.operations,
-        }
+    functions[PREDICT] = _serialize_predict(task, params, spec.axes.names)
 
     programs = {name: x for name, x in functions.items() if isinstance(x, bytes)}
     with paths.explain_os_errors(folder, FOLDER):
@@ -131,12 +125,14 @@ def renew_programs(folder: Path, task: Task, trainer: Trainer, state: State) -> 
     if not paths.exists(folder / FOLDER / ABOUT):
         return False
     about = read_about(folder / FOLDER)
-    names = [PREDICT]
-    if not about.get("readout"):
-        names.append(READOUT)
-    if "clients" in about and not about["clients"]["readout"]:
-        names.append(CLIENT_READOUT)
-    if all(is_readable(paths.read(locate_file(folder / FOLDER, x, about))) for x in names):
+    source = folder / FOLDER
+    files = {locate_file(source, PREDICT, about)}
+    for variant in (about, select_full(about)):
+        if not variant.get("readout"):
+            files.add(locate_readout(source, READOUT, variant))
+        if "clients" in variant and not variant["clients"]["readout"]:
+            files.add(locate_readout(source, CLIENT_READOUT, variant))
+    if all(is_readable(paths.read(file)) for file in files):
         return False
     return write_programs(folder, task, trainer, state)
 
@@ -162,6 +158,28 @@ def _write_if_changed(target: Path, about: dict[str, Any], programs: Mapping[str
     return True
 
 
+def _serialize_readouts(
+    spec: StepSpec, params: PyTree
+) -> tuple[dict[str, Any], dict[str, StoredReadout]]:
+    """The fields of model.json that describe the readout and the clients, and their functions by file."""
+    readout = _serialize_readout(spec, params, _read_out)
+    fields: dict[str, Any] = {"arrays": readout.arrays, "readout": readout.operations}
+    functions = {READOUT: readout.function}
+    if not spec.untrained.personal:
+        return fields, functions
+
+    client = _serialize_readout(spec, params, _read_client, index_count=2)
+    bank = spec.algorithm.bank
+    fields["first"] = spec.first
+    fields["clients"] = {
+        "count": bank.clients if bank else spec.workers,
+        "workers": spec.workers,
+        "arrays": client.arrays,
+        "readout": client.operations,
+    }
+    return fields, functions | {CLIENT_READOUT: client.function}
+
+
 def _read_out(spec: StepSpec, mesh: Mesh, state: State) -> PyTree:
     return program.build(spec, mesh).readout(state)
 
@@ -177,7 +195,7 @@ def _read_client(
 
 
 def _serialize_readout(
-    trainer: Trainer, params: PyTree, read: Callable[..., PyTree], *, index_count: int = 0
+    spec: StepSpec, params: PyTree, read: Callable[..., PyTree], *, index_count: int = 0
 ) -> _Readout:
     """Serializes a function from a state to a model, as `readout_ir` or StableHLO, with the arrays it reads.
 
@@ -187,10 +205,10 @@ def _serialize_readout(
       index_count: the number of int32 scalars that `read` takes. The serialized function takes them after
         the arrays.
     """
-    mesh = default_mesh(trainer.workers, [host_device()])
+    mesh = default_mesh(spec.workers, [host_device()])
     # The sharding names axes that this mesh lacks.
-    execution = trainer.spec.execution._replace(sharding=None)
-    spec = trainer.spec._replace(alone=trainer.workers == 1, execution=execution)
+    execution = spec.execution._replace(sharding=None)
+    spec = spec._replace(alone=spec.workers == 1, execution=execution)
     state = jax.tree.map(make_shape, program.abstract_state(spec, mesh, params, ()))
     leaves, structure = jax.tree.flatten(state)
 

@@ -24,7 +24,7 @@ from jaxdist.run.state.best_checkpoint import (
     read_best,
     read_extras,
 )
-from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION
+from jaxdist.storage.run_files import END, HAS_ALL_STEPS, INTERRUPTED_EVALUATION
 from jaxdist.storage.stored_run import StoredRun
 
 
@@ -44,7 +44,7 @@ def repeat_interrupted_evaluation(run: PreparedRun, context: RunContext) -> Prep
 
     context.watch.enter("evaluate", step)
     context.log(f"evaluating step {step}, whose evaluation was interrupted")
-    metrics = run.evaluator.measure(run.state, names)
+    metrics = run.measure(run.state, step, names)
     if is_unrecorded:
         record_late_evaluation(folder, step, metrics)
         add_to_last_record(folder, metrics)  # This comes last, because it marks the work as done.
@@ -125,7 +125,8 @@ def _evaluate_checkpoint(
             held=lambda: get_frozen_arrays(state),
         )
         assert restored is not None, "a named step is read or rejected"
-        metrics = run.evaluator.measure(restored.state, names)
+        has_all_steps = bool(restored.extra.get(HAS_ALL_STEPS))
+        metrics = run.evaluator.measure(restored.state, names, has_all_steps=has_all_steps)
         if coordinator.is_first():
             record_late_evaluation(context.folder, step, metrics)
 

@@ -21,6 +21,7 @@ from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.evaluation.metric_checks import directions
+from jaxdist.run.experiment import include_open_round
 from jaxdist.run.export.loading import load_model
 from jaxdist.run.export.portable_programs import make_shape
 from jaxdist.run.identity.fingerprinting import list_examples
@@ -192,9 +193,10 @@ def finish_run(
         _draw_metrics(run, context)
     if finished:
         evaluate_best_step(run, context, state, step)
-        _save_samples(run, context, state)
+        trainer = include_open_round(run.trainer) if run.has_all_steps(step) else run.trainer
+        _save_samples(run._replace(trainer=trainer), context, state)
         if draw:
-            _write_report(run, context, state)
+            _write_report(run._replace(trainer=trainer), context, state)
         _warn_of_steps_without_effect(run, state, step)
 
     last = _take_last(stream_metrics(folder, wanted=may_be_evaluated))
@@ -215,7 +217,7 @@ def _revisit_last_evaluation(run: PreparedRun, folder: Path, state: State) -> No
     """For a run that was complete already: repeats its last evaluation if that failed, or else checks it."""
     has_failed = run.extra.get(saved_state.EVALUATION) == {}
     if has_failed and lacks_last_evaluation(run.experiment, folder):
-        metrics = run.evaluator.measure(state, list(run.experiment.task.evaluations))
+        metrics = run.measure(state, run.first_step, list(run.experiment.task.evaluations))
         record_late_evaluation(folder, run.first_step, metrics)
         add_to_last_record(folder, metrics)  # This comes last, because it marks the work as done.
     else:
@@ -288,7 +290,7 @@ def _warn_of_outdated_metrics(run: PreparedRun, state: State) -> None:
 
     changes = [
         f"{name} was {recorded[name]:.4g} and is {value:.4g}"
-        for name, value in run.evaluator.measure(state, names).items()
+        for name, value in run.measure(state, run.first_step, names).items()
         if name in recorded and not math.isclose(value, recorded[name], rel_tol=1e-3, abs_tol=1e-5)
     ]
     if changes:
@@ -315,7 +317,7 @@ def _warn_of_steps_without_effect(run: PreparedRun, state: State, step: int) -> 
 
     if run.model_checksum is None or step == run.first_step:
         return
-    if run.evaluator.checksum_readout(state) == run.model_checksum:
+    if run.evaluator.checksum_readout(state, has_all_steps=True) == run.model_checksum:
         warn_in_first_process(
             f"steps {run.first_step + 1:,} to {step:,} have left the model as it was; if its learning rate "
             "has decayed to 0, lengthen the schedule too"

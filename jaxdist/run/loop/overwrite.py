@@ -39,7 +39,7 @@ _FILES = (
 WRITTEN = {
     CHECKPOINTS: _STEP,
     FROZEN: _STEP,
-    MODEL: r"model\.json|(new_)?(readout|predict|client)\.stablehlo|until_\d+",
+    MODEL: r"model\.json|(new_)?(full_)?(readout|predict|client)\.stablehlo|until_\d+",
     "events": r"events\.out\.tfevents\..*",
     "profile": r"plugins|process_\d+",
     MEMORY: r".*\.json",

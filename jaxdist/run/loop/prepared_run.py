@@ -16,6 +16,7 @@ from jaxdist.run.loop.history import History
 from jaxdist.run.loop.restore_or_init import Origin
 from jaxdist.run.metrics.throughput import Meter
 from jaxdist.storage.metric_records import Sums
+from jaxdist.storage.run_files import HAS_ALL_STEPS
 
 
 class PreparedRun(NamedTuple):
@@ -69,3 +70,13 @@ class PreparedRun(NamedTuple):
     def experiment(self) -> Experiment:
         """The experiment of the config."""
         return self.config.experiment
+
+    def has_all_steps(self, step: int) -> bool:
+        """Whether the model of a step is the aggregate within a round. A restored step keeps its model."""
+        if step == self.first_step and self.origin == "checkpoint":
+            return bool(self.extra.get(HAS_ALL_STEPS))
+        return self.evaluator.has_all_steps(step, is_last=step == self.experiment.steps)
+
+    def measure(self, state: State, step: int, names: Sequence[str]) -> dict[str, float]:
+        """Runs some evaluations on the model of a step."""
+        return self.evaluator.measure(state, names, has_all_steps=self.has_all_steps(step))

@@ -57,7 +57,7 @@ from jaxdist.run.loop.overwrite import remove_run
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
 from jaxdist.run.loop.start_messages import log_start, warn_of_settings
-from jaxdist.run.loop.unused_steps import renew_unused_steps
+from jaxdist.run.loop.unused_steps import check_private_length, drop_outdated_warning
 from jaxdist.run.loop.watched_metric import check_plateau, find_rates, get_plateau_scale
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
@@ -67,7 +67,7 @@ from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.metric_records import Sums, metric_names
-from jaxdist.storage.run_files import EXTENDED, INTERRUPTED_HOOK, IS_LAST
+from jaxdist.storage.run_files import EXTENDED, HAS_ALL_STEPS, INTERRUPTED_HOOK, IS_LAST
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Log, Resume
@@ -207,6 +207,9 @@ def prepare(
     config = _inherit_best_metric(config, context, initial)
     run = _assemble_run(config, context, checked, initial, evaluator=evaluator, meter=meter)
     run = run._replace(loaded_overlap=loaded_overlap)
+    # A stored run keeps its length, for which its noise was calibrated.
+    if coordinator.broadcast_json("length", is_new or start.stored.steps != experiment.steps):
+        check_private_length(experiment, run.state)
 
     answer = decide(comparison.differences, comparison.situation).answer
     if answer is VERIFY and not _gives_recorded_metrics(run):
@@ -226,7 +229,8 @@ def prepare(
     renewed_fields = renew_fields(
         start, comparison, step=run.first_step, is_complete=run.is_complete
     )
-    renewed_fields |= renew_unused_steps(experiment, record)
+    if not run.is_complete:
+        renewed_fields |= drop_outdated_warning(record)
     if source and source_checkpoint:
         renewed_fields[SOURCE_CHECKPOINT] = source_checkpoint
     _write_folder(run, context, source, record, renewed_fields)
@@ -241,7 +245,9 @@ def prepare(
     run = repeat_interrupted_evaluation(run, context)
     is_extended = bool(run.first_step) and EXTENDED in renewed_fields
     if coordinator.broadcast_json("extended", is_extended):
-        return run._replace(model_checksum=evaluator.checksum_readout(run.state))
+        return run._replace(
+            model_checksum=evaluator.checksum_readout(run.state, has_all_steps=True)
+        )
     return run
 
 
@@ -502,6 +508,8 @@ def _write_folder(
             context, algorithm=experiment.algorithm.name, asynchronously=False
         ) as saver:
             extra = {**run.extra, **run.sums.as_extra(), IS_LAST: False}
+            if run.has_all_steps(run.first_step):
+                extra[HAS_ALL_STEPS] = True
             saver.save(run.first_step, with_frozen(run.state, {}), extra)
 
     for message in step_folders.set_aside(folder / saved_state.CHECKPOINTS, after=run.first_step):
@@ -511,7 +519,7 @@ def _write_folder(
 def _gives_recorded_metrics(run: PreparedRun) -> bool:
     """Whether the evaluations give the metrics that were saved with the state, and no others."""
     recorded = run.extra.get(saved_state.EVALUATION, {})
-    measured = run.evaluator.measure(run.state, [*run.experiment.task.evaluations])
+    measured = run.measure(run.state, run.first_step, [*run.experiment.task.evaluations])
     if set(metric_names([recorded])) != set(metric_names([measured])):
         return False
     return all(

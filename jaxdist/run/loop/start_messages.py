@@ -21,7 +21,6 @@ from jaxdist.run.checks.task import Checked
 from jaxdist.run.config import data_summary, flag_names, operational
 from jaxdist.run.experiment import describe_unused_devices
 from jaxdist.run.loop.prepared_run import PreparedRun
-from jaxdist.run.loop.unused_steps import describe_unused_steps
 from jaxdist.run.metrics.throughput import attention_of
 from jaxdist.run.state.saved_state import BEST
 from jaxdist.storage.run_files import IS_LAST
@@ -88,7 +87,6 @@ def warn_of_settings(run: PreparedRun) -> None:
 
 
 def _list_warnings(run: PreparedRun) -> Iterator[str]:
-    yield describe_unused_steps(run.experiment)
     yield _describe_slow_average(run)
     yield _describe_late_metric(run)
     if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):

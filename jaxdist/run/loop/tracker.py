@@ -45,7 +45,13 @@ from jaxdist.run.replay import describe_replay
 from jaxdist.run.state import saved_state
 from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE, stream_metrics
-from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION, INTERRUPTED_HOOK, IS_LAST
+from jaxdist.storage.run_files import (
+    END,
+    HAS_ALL_STEPS,
+    INTERRUPTED_EVALUATION,
+    INTERRUPTED_HOOK,
+    IS_LAST,
+)
 from jaxdist.utils import credentials, host_memory
 from jaxdist.utils.arguments import log_nothing
 
@@ -288,7 +294,7 @@ class Tracker:
         self._count_evaluations(state, step, names)
         metrics: dict[str, float] = {}
         if not interruption.call_unless_stopped(
-            lambda: metrics.update(self.run.evaluator.measure(state, names)),
+            lambda: metrics.update(self.run.measure(state, step, names)),
             self.context.stop_requested,
         ):
             self._leave_unevaluated()
@@ -313,7 +319,7 @@ class Tracker:
         # A hook that has run the evaluations of this step has measured the consensus distance too.
         hook_metrics = self._newest_evaluation.get(step, {})
         if DISTANCE not in hook_metrics:
-            metrics = self.run.evaluator.measure(state, names)
+            metrics = self.run.measure(state, step, names)
             self._record_evaluation(step, {**metrics, **hook_metrics})
 
     def _count_evaluations(self, state: State, step: int, names: Sequence[str]) -> None:
@@ -381,6 +387,8 @@ class Tracker:
             saved_state.EVALUATION: self._newest_evaluation.get(step, {}),
             IS_LAST: self._is_over,
         }
+        if self.run.has_all_steps(step):
+            extra[HAS_ALL_STEPS] = True
         if self._is_evaluation_interrupted:
             extra[INTERRUPTED_EVALUATION] = True
         if self._is_hook_interrupted:

@@ -1,47 +1,37 @@
-"""Finds the steps of a run that never reach its model, such as those after the last outer step."""
+"""Finds the steps of a run that would never reach its model."""
 
 from typing import Any
 
 import jax.numpy as jnp
 
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.optax_tools.accumulation import pending_counts
+from jaxdist.errors import Refused
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.record.run_folder import UNUSED_STEPS, WARNINGS, Record
+from jaxdist.run.record.run_folder import WARNINGS, Record
 from jaxdist.run.record.run_warnings import read_warnings
+from jaxdist.utils.arguments import suggest_multiples
 
 _PHRASE = "steps never reach the model"
 
 
-def count_unused_steps(experiment: Experiment) -> int:
-    """The steps after the last one at which the readout has taken in the workers' progress."""
-    return experiment.steps % experiment.algorithm.features.readout_period
-
-
-def describe_unused_steps(experiment: Experiment) -> str:
-    """A warning that counts the unused steps; empty if there are none."""
+def check_private_length(experiment: Experiment, state: State) -> None:
+    """Rejects a private run that would end within a round. The state may be shapes."""
     steps = experiment.steps
-    period = experiment.algorithm.features.readout_period
-    count = count_unused_steps(experiment)
-    if not count:
-        return ""
-    if count == steps:
-        problem = f"all {steps:,} {_PHRASE}, which stays untrained"
-    else:
-        problem = f"the last {count:,} of {steps:,} {_PHRASE}"
-    return (
-        f"{problem}, because {experiment.algorithm.name} updates it only every {period:,} steps; write "
-        f"steps={steps - count + period}, or a period that divides the steps"
-    )
+    period = experiment.algorithm.features.round_steps
+    is_private = experiment.privacy is not None or privacy.bounds(state.shared, state.local)
+    if is_private and steps % period:
+        raise Refused(
+            f"steps={steps} is not a multiple of the {period} steps of a round, and a private run publishes "
+            f"only the model of a whole round; write {suggest_multiples('steps', steps, period)}"
+        )
 
 
-def renew_unused_steps(experiment: Experiment, record: Record) -> dict[str, Any]:
-    """The fields of a record to replace. The steps that a shorter run has left unused do count now."""
-    count = count_unused_steps(experiment)
+def drop_outdated_warning(record: Record) -> dict[str, Any]:
+    """The fields of a record to replace when its run continues, and so uses the steps that it had left."""
     warnings = [message for message in read_warnings(record) if _PHRASE not in message]
-    if not count and warnings == read_warnings(record) and not record.get(UNUSED_STEPS):
-        return {}
-    return {UNUSED_STEPS: count, WARNINGS: warnings}
+    return {} if warnings == read_warnings(record) else {WARNINGS: warnings}
 
 
 def describe_pending_gradients(state: State) -> str:

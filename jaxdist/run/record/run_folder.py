@@ -49,7 +49,6 @@ from jaxdist.utils.package_versions import versions as versions
 SOURCE = "config.py.txt"
 FIRST_RECORD = "experiment.first-release.json"
 DEFAULTS = "defaults"  # The parameters of a `jd.sweep`'s function that were not swept.
-UNUSED_STEPS = "unused_steps"  # The field that counts the last steps, which never reach the model.
 WARNINGS = "warnings"  # The field that lists the result warnings of all starts.
 
 # A record of the first release keeps these fields when it is signed.

@@ -14,6 +14,7 @@ from jaxdist.run.restore import role_migration
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import apply_late_evaluation
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
+from jaxdist.storage.run_files import HAS_ALL_STEPS
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import Log
 
@@ -23,7 +24,8 @@ class RestoredRun(NamedTuple):
 
     Attributes:
       experiment: made by the run's config.
-      trainer: a trainer for the experiment, on the available devices.
+      trainer: a trainer for the experiment, on the available devices. Its programs read the checkpoint's
+        model.
       state: the restored state.
       step: the step of the checkpoint.
     """
@@ -56,6 +58,8 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
     assert restored is not None, "the checkpoints were removed while they were read"
     for line in restored.refused:
         log(line)
+    if restored.extra.get(HAS_ALL_STEPS):
+        trainer = experiment.include_open_round(trainer)
     return RestoredRun(fitted, trainer, restored.state, restored.step)
 
 

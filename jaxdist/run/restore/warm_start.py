@@ -24,7 +24,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.run.config.config_file import Config, read_recorded
-from jaxdist.run.experiment import initializer, model_shapes, trainer_of
+from jaxdist.run.experiment import include_open_round, initializer, model_shapes, trainer_of
 from jaxdist.run.export.loading import read_model
 from jaxdist.run.identity import messages
 from jaxdist.run.identity.changed_settings import compare_settings, get_own_options
@@ -34,6 +34,7 @@ from jaxdist.run.state.best_checkpoint import read_best, resolve_step
 from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 from jaxdist.run.state.saved_state import MODEL
 from jaxdist.storage import paths
+from jaxdist.storage.run_files import HAS_ALL_STEPS
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import Log, PyTree
 from jaxdist.utils.result_warnings import warn
@@ -169,6 +170,8 @@ def inherit_state(
         message = f"{origin}: {ONLY_PARAMETERS}"
         if is_same_experiment:
             message += f"; with more than {restored.step} steps, a new run takes the whole state"
+        if restored.extra.get(HAS_ALL_STEPS):
+            old_trainer = include_open_round(old_trainer)
         params = old_trainer.programs.readout(restored.state)
         del restored  # A large model has no room for both states.
         return _init_from_params(config, trainer, params), message

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import numpy as np
 
-from jaxdist.run.record.run_folder import UNUSED_STEPS
 from jaxdist.run.reports import code_versions, seeds
 from jaxdist.run.reports.comparison import (
     BEST_STEP,
@@ -72,9 +71,6 @@ def table(
 
     records = {members[path].name: run.record for path, run in stored.items()}
     more = {head: {name: texts[settings[name]] for name in groups} for head, texts in more.items()}
-    unused = {name: row[0].record.get(UNUSED_STEPS, 0) for name, row in groups.items()}
-    if any(unused.values()):
-        more["unused steps"] = {name: str(count) for name, count in unused.items()}
     caption = describe_chosen_steps(stored.values())
     return "\n".join(
         [table_of(groups, until=until, more=more), caption, *code_versions.notes(records)]

@@ -16,7 +16,8 @@ import optax
 from trajectories import mesh_of
 
 import jaxdist as jd
-from jaxdist.run.experiment import trainer_of
+from jaxdist.adapter.split_model import merge
+from jaxdist.run.experiment import include_open_round, trainer_of
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
 from jaxdist.sites.exchange.site_workers import SiteWorkers
@@ -247,35 +248,41 @@ class Run(NamedTuple):
     state: Any
 
 
-def run(setup, **data):
-    """Trains for `STEPS`, and with "resize" one more round with fewer workers; `data` is for `examples`."""
-    return _run(setup, *sorted(data.items()))
+def run(setup, *, has_all_steps=False, **data):
+    """Trains for `STEPS`, and with "resize" one more round with fewer workers; `data` is for `examples`.
+
+    Without `has_all_steps`, the models of the records lack the steps of an open round.
+    """
+    return _run(setup, has_all_steps, *sorted(data.items()))
 
 
 @functools.cache
-def _run(setup, *data):
+def _run(setup, has_all_steps, *data):
     batch = examples(**dict(data))
     trainer, _ = programs_of(setup, setup.workers)
     states = [trainer.init(start(setup)) for _ in range(setup.workers // trainer.workers)]
-    records, states, metrics = _trained(setup, setup.workers, states, batch, STEPS)
+    records, states, metrics = _trained(setup, setup.workers, states, batch, STEPS, has_all_steps)
     if "resize" not in setup:
         return Run(records, [], metrics, states[0])
     state = jd.resize(states[0], trainer, programs_of(setup, RESIZED)[0]).state
-    resized, states, _ = _trained(setup, RESIZED, [state], batch, PERIOD)
+    resized, states, _ = _trained(setup, RESIZED, [state], batch, PERIOD, has_all_steps)
     return Run(records, resized, metrics, states[0])
 
 
-def _trained(setup, workers, states, batch, steps):
+def _trained(setup, workers, states, batch, steps, has_all_steps):
     """Steps of all sites, which exchange their messages in memory."""
     trainer, outer = programs_of(setup, workers)
     shares = np.split(np.arange(workers), len(states))
+
+    programs = (include_open_round(trainer) if has_all_steps else trainer).programs
 
     def record():
         def of_all(read):
             return jax.tree.map(lambda *x: np.concatenate(x), *map(read, states))
 
-        readout = jax.tree.map(np.array, trainer.readout(states[-1]))
-        return Record(of_all(trainer.gradient_at), readout, of_all(trainer.evaluated_at))
+        readout = jax.tree.map(np.array, merge(programs.readout(states[-1])))
+        models = of_all(lambda state: merge(programs.evaluated_at(state)))
+        return Record(of_all(trainer.gradient_at), readout, models)
 
     records = [record()]
     for step in range(1, steps + 1):

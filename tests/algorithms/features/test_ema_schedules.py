@@ -4,6 +4,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from trajectories import read_global_model
 
 import jaxdist as jd
 
@@ -30,7 +31,7 @@ def read_models(algorithm, steps, **roles):
     state = trainer.init(dict.fromkeys(("body", "head", "count"), np.float32(0)))
     for _ in range(steps):
         state, _ = trainer.step(state, TARGETS)
-        yield np.array([*trainer.readout(state).values()], np.float64)
+        yield np.array([*read_global_model(trainer, state).values()], np.float64)
 
 
 @pytest.mark.medium

@@ -92,7 +92,7 @@ def test_the_model_that_was_evaluated_is_the_one_that_is_loaded(tmp_path, family
         setup, feature_runs.WORKERS, folder=tmp_path / "sites", steps=steps
     )
     jd.train(made, tmp_path / "run", log=lambda line: None)
-    record = feature_runs.run(setup).records[steps]
+    record = feature_runs.run(setup, has_all_steps=True).records[steps]
     for worker in (None, 0, 4):
         loaded = jd.load_model(tmp_path / "run", worker=worker).params
         expected = (
@@ -126,7 +126,7 @@ ROWS = {
     "resize": "resize",
     "joint not_joint": "joint",
     "algorithm inner others loss_fn task workers seed steps execution execute as_optax rebuild": "",
-    "readout_period waits_for_server": "",
+    "readout_period waits_for_server round_steps aggregate": "",
     "reproducible overlap compiler_options bucket_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
     "peak_flops callbacks evaluate_workers": "",

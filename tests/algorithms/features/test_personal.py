@@ -9,7 +9,7 @@ import pytest
 import references
 from flax import nnx
 from references import personal
-from trajectories import batch, mesh_of, problem
+from trajectories import batch, mesh_of, problem, read_global_model
 
 import jaxdist as jd
 from jaxdist.testing import laws
@@ -40,7 +40,9 @@ def followed(trainer, steps, *, params=None):
     """Points and readouts before every step and after the last, and the state then."""
     data, state, seen = problem(trainer.workers), trainer.init(params or start()), []
     for t in range(steps + 1):
-        seen.append((cases.flat(trainer.gradient_at(state)), cases.flat(trainer.readout(state))))
+        seen.append(
+            (cases.flat(trainer.gradient_at(state)), cases.flat(read_global_model(trainer, state)))
+        )
         if t < steps:
             state, _ = trainer.step(state, batch(data, t, float))
     return *map(np.stack, zip(*seen, strict=True)), state

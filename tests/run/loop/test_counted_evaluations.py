@@ -9,6 +9,7 @@ import optax
 import pytest
 from flax import nnx
 from support.second_runs import killed_at_first_save
+from trajectories import read_global_model
 
 import jaxdist as jd
 from jaxdist.run.identity.options import as_config
@@ -81,7 +82,7 @@ def train_plain_loop(algorithm):
     counted_weight, best, stalled = 0.0, np.inf, 0
     for step in range(1, STEPS + 1):
         state, _ = trainer.step(state, TARGETS[:, None])
-        weight = float(trainer.readout(state))
+        weight = float(read_global_model(trainer, state))
         if step % EVERY or weight == counted_weight:
             continue
         counted_weight = weight

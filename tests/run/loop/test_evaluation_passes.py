@@ -11,6 +11,7 @@ import optax
 import pytest
 from cases import sample
 from jax.experimental import io_callback
+from trajectories import read_global_model
 
 import jaxdist as jd
 from jaxdist.run import memory
@@ -96,7 +97,7 @@ def expect_metrics(record, trainer, state, count):
 
     points = jax.device_get(trainer.evaluated_at(state))
     of_workers = [error({name: x[w] for name, x in points.items()}) for w in range(WORKERS)]
-    readout = jax.device_get(trainer.readout(state))
+    readout = jax.device_get(read_global_model(trainer, state))
     assert record["test/error"] == pytest.approx(error(readout), rel=1e-5)
     assert record["test/worst_error"] == pytest.approx(max(of_workers), rel=1e-5)
 

@@ -203,9 +203,9 @@ def test_an_earlier_outcome_does_not_return_the_new_model():
 def test_a_warning_that_is_an_error_comes_before_the_removal():
     jd.train(make_experiment(), RUN)
     before = read_files(RUN)
-    with pytest.raises(jd.ResultWarning, match="never reach"):
+    with pytest.raises(jd.ResultWarning, match="initial weights are still"):
         jd.train(
-            make_experiment(algorithm=jd.federated(optax.sgd(0.1), local_steps=5)),
+            make_experiment(algorithm=jd.averaged(jd.all_reduce(optax.sgd(0.1)), decay=0.9)),
             RUN,
             resume="overwrite",
         )

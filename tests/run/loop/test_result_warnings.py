@@ -18,8 +18,13 @@ from jaxdist.run.state.reshuffled_examples import describe_reshuffling
 pytestmark = [
     pytest.mark.usefixtures("standard_promotion"),
     pytest.mark.filterwarnings("error:.* steps never reach the model"),
+    pytest.mark.filterwarnings("error:.* the initial weights are still"),
 ]
-UNUSED = "the last 2 of 8 steps never reach the model"
+SLOW_EMA = "after 8 steps, the initial weights are still 43% of the EMA"
+
+
+def make_averaged(decay=0.9):
+    return make_experiment(algorithm=jd.averaged(jd.all_reduce(optax.sgd(0.1)), decay=decay))
 
 
 def make_diloco(period=3, **fields):
@@ -32,8 +37,8 @@ def make_diloco(period=3, **fields):
 @pytest.mark.essential
 def test_verbose_false_leaves_only_the_warning_which_points_to_the_caller(tmp_path, capfd):
     for _ in range(2):
-        with pytest.warns(jd.ResultWarning, match=UNUSED) as caught:
-            jd.train(make_diloco(), tmp_path, verbose=False)
+        with pytest.warns(jd.ResultWarning, match=SLOW_EMA) as caught:
+            jd.train(make_averaged(), tmp_path, verbose=False)
         assert [warning.filename for warning in caught] == [__file__]
     assert capfd.readouterr() == ("", "")
 
@@ -51,58 +56,29 @@ def test_a_quiet_sweep_warns_if_it_is_interrupted(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.essential
-def test_the_record_and_the_last_line_have_a_warning_for_as_long_as_it_holds(tmp_path):
+def test_the_record_and_the_last_line_have_a_warning(tmp_path):
     lines = []
     with warnings.catch_warnings(action="ignore"):
-        jd.train(make_diloco(), tmp_path, log=lines.append)
+        jd.train(make_averaged(), tmp_path, log=lines.append)
     (message,) = read_record(tmp_path)["warnings"]
-    assert message.startswith(UNUSED)
-    assert "write steps=9" in message
+    assert message.startswith(SLOW_EMA)
     assert lines[-1] == f"warning: {message}"
-    jd.train(make_diloco(steps=9), tmp_path)
-    assert read_record(tmp_path)["warnings"] == []
 
 
 @pytest.mark.slow
-def test_a_sweep_and_a_comparison_mark_unused_steps(tmp_path, monkeypatch, capsys):
+def test_a_sweep_and_a_comparison_repeat_a_warning(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    with pytest.warns(jd.ResultWarning, match=UNUSED):
-        sweep = jd.sweep(make_diloco, "sweep", values={"period": [3, 4]}, seeds=2)
-    head, *rows, _, warning = sweep.table.splitlines()
-    assert head.endswith("unused steps")
-    assert [row.split()[-1] for row in rows] == ["2", "0"]
-    assert warning.startswith(f"warning: in period=3,seed=0 and 1 more, {UNUSED}")
+    with pytest.warns(jd.ResultWarning, match=SLOW_EMA):
+        sweep = jd.sweep(make_averaged, "sweep", values={"decay": [0.9, 0.5]}, seeds=2)
+    warning = sweep.table.splitlines()[-1]
+    assert warning.startswith(f"warning: in decay=0.9,seed=0 and 1 more, {SLOW_EMA}")
     assert main.main(["compare", "sweep"]) == 0
-    assert UNUSED in capsys.readouterr().err
+    assert SLOW_EMA in capsys.readouterr().err
     for report in ("report.html", "report.md"):
-        assert f"period=3: {UNUSED}" in Path(report).read_text()
+        assert f"decay=0.9: {SLOW_EMA}" in Path(report).read_text()
 
 
 SGD = optax.sgd(0.1)
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize(
-    "algorithm",
-    [
-        jd.local_sgd(SGD, period=4),
-        jd.diloco(SGD, SGD, period=4),
-        jd.streaming_diloco(SGD, SGD, period=4, fragments=2, delay=1),
-        jd.federated(SGD, local_steps=4),
-        jd.block_momentum(SGD, period=4),
-        jd.slow_momentum(SGD, period=4, learning_rate=0.1),
-        jd.elastic_averaging(SGD, period=4, attraction=0.1),
-    ],
-    ids=lambda algorithm: algorithm.name,
-)
-def test_the_readout_moves_at_the_declared_steps(algorithm):
-    trainer = jd.execute(algorithm, lambda w, x, key: (w[0] + w[1], {}), workers=2)
-    state = trainer.init([jnp.zeros(()), jnp.zeros(())])
-    for step in range(1, 9):
-        before = np.array(trainer.readout(state))
-        state, _ = trainer.step(state, np.zeros((2, 1), np.float32))
-        has_moved = (np.array(trainer.readout(state)) != before).any()
-        assert has_moved == (step % algorithm.features.readout_period == 0)
 
 
 def test_repeated_and_missed_examples_are_counted_exactly():

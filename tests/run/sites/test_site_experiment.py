@@ -128,7 +128,11 @@ def test_each_worker_keeps_its_examples_for_evaluation(tmp_path):
             {"compressor": jd.compress.int8()},
             r"sends parameters and not their changes: expected no compressor; write jd.diloco",
         ),
-        (DILOCO, {"steps": 10}, "steps=10 is not a multiple of period=3.*; write steps=12"),
+        (
+            DILOCO,
+            {"steps": 10},
+            "steps=10 is not a multiple of period=3.*; write steps=9 or steps=12",
+        ),
         (DILOCO, {"jobs": 3}, "workers=4 cannot be divided evenly among sites=3; write workers=6"),
         (DILOCO, {"steps_per_call": 2, "save_every": 6}, "write steps_per_call=1"),
         (DILOCO, {"execution": jd.Execution(clock=jd.clock.constant(4))}, "leave out clock"),
