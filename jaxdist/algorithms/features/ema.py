@@ -22,12 +22,11 @@ from jaxdist.algorithms.features.decays import (
     spread_decay,
 )
 from jaxdist.algorithms.features.wrapping import lift_algorithm, wrapper
-from jaxdist.algorithms.optax_tools.accumulation import accumulates_gradients
+from jaxdist.algorithms.optax_tools.accumulation import accumulates_gradients, find_interval
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_count, is_part
-from jaxdist.utils.result_warnings import warn
 from jaxdist.worker.precision import upcast
 
 
@@ -83,14 +82,15 @@ def averaged(algorithm: Algorithm, *, decay: Decay, decay_steps: int | None = No
         warm up their EMA: `lambda step: jnp.minimum(0.9999, (1 + step) / (10 + step))` gets 0 in the first
         step. Its values are clipped to the range from 0 to 1.
       decay_steps: the number of steps over which `decay` applies once; each of them uses
-        `decay ** (1 / decay_steps)`. With `optax.MultiSteps(optimizer, k)`, write k for one decay an update.
-        A schedule then gets the number of updates. None means 1, and warns of such an optimizer.
+        `decay ** (1 / decay_steps)`. A schedule then counts these periods. None means once for each update
+        of the optimizer: with `optax.MultiSteps(optimizer, k)`, the EMA changes only in every k-th step.
 
     Returns:
       An `Algorithm`. Both its shared state and the state of each worker are an `Averaged`.
 
     Raises:
-      Refused: `decay` or `decay_steps` is out of range.
+      Refused: `decay` or `decay_steps` is out of range, or `decay_steps` is missing for an optimizer
+        that accumulates gradients over a varying number of steps, or for only some weights.
 
     Communication:
       The same as the algorithm's.
@@ -110,12 +110,15 @@ def averaged(algorithm: Algorithm, *, decay: Decay, decay_steps: int | None = No
     _check(algorithm, decay)
     if decay_steps is not None:
         decay = spread_decay(decay, check_count("decay_steps", decay_steps))
+    interval = None if algorithm.inner is None else find_interval(algorithm.inner)
+    if decay_steps is None and interval not in (None, 1) and decay != 0:
+        decay = partial(_decay_at_updates, decay, interval)
     ema = _Ema(algorithm, decay)
 
     def init(params: Params) -> State:
         state = algorithm.init(params)
-        if decay_steps is None and decay != 0:
-            _warn_of_accumulation(algorithm, params)
+        if decay_steps is None and interval is None and decay != 0:
+            _check_no_accumulation(algorithm, params)
         return ema.start(state)
 
     outer = algorithm.outer_step
@@ -342,12 +345,18 @@ def _check(algorithm: Any, decay: Any) -> None:
         )
 
 
-def _warn_of_accumulation(algorithm: Algorithm, params: Params) -> None:
+def _decay_at_updates(decay: Decay, interval: int, step: jax.Array) -> jax.Array:
+    """The decay of a step, for an optimizer that updates the model in the last step of each interval."""
+    is_update = (step + 1) % interval == 0
+    return jnp.where(is_update, read_decay(decay, step // interval), 1)
+
+
+def _check_no_accumulation(algorithm: Algorithm, params: Params) -> None:
     if algorithm.inner is not None and accumulates_gradients(algorithm.inner, params):
-        warn(
-            "the EMA decays in every step, but optax.MultiSteps or apply_every updates the model only in "
-            "every k-th, so it averages over k times fewer updates; write jd.averaged(..., decay_steps=k) "
-            "for one decay an update, or decay_steps=1 if decay is meant for each step"
+        raise Refused(
+            "the EMA decays once for each update, but the optimizer accumulates gradients, and has no "
+            "constant interval for all weights; write jd.averaged(..., decay_steps=k) for one decay in k "
+            "steps, or decay_steps=1 for one in each step"
         )
 
 

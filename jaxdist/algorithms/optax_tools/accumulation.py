@@ -1,5 +1,7 @@
 """Tells whether an optax optimizer accumulates the gradients of several steps before it applies them."""
 
+import inspect
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -25,6 +27,42 @@ def pending_counts(state: PyTree) -> list[Any]:
         elif isinstance(node, optax.ApplyEvery):
             counts.append(node.count)
     return counts
+
+
+def find_interval(optimizer: optax.GradientTransformation) -> int | None:
+    """The constant number of steps between the updates of all weights; None if it is not known.
+
+    The state of an optimizer does not hold that number, so this reads it from the closures of optax.
+
+    >>> find_interval(optax.chain(optax.clip(1.0), optax.MultiSteps(optax.sgd(0.1), 4)))
+    4
+    """
+    intervals = list(_list_intervals(optimizer.update))
+    return intervals[0] if len(intervals) == 1 and isinstance(intervals[0], int) else None
+
+
+def _list_intervals(value: object) -> Iterator[Any]:
+    """Goes through the transformations inside an update function that get all weights."""
+    owner = getattr(value, "__self__", value)
+    if isinstance(owner, optax.MultiSteps):
+        schedule = vars(owner).get("_every_k_schedule")
+        is_constant = getattr(schedule, "__module__", None) == optax.MultiSteps.__module__
+        yield _read_closure(schedule).get("every_k_schedule") if is_constant else None
+    elif isinstance(value, optax.GradientTransformation):
+        yield from _list_intervals(value.update)
+    elif isinstance(value, tuple):
+        for item in value:
+            yield from _list_intervals(item)
+    elif inspect.isfunction(value) and value.__module__.startswith(("optax.", "jaxdist.")):
+        factory = value.__qualname__.split(".")[0]
+        if factory == "apply_every":
+            yield _read_closure(value).get("k")
+        elif factory != "masked" and "update" in value.__name__:
+            yield from _list_intervals(tuple(_read_closure(value).values()))
+
+
+def _read_closure(function: Any) -> dict[str, Any]:
+    return dict(inspect.getclosurevars(function).nonlocals)
 
 
 def accumulates_gradients(optimizer: optax.GradientTransformation, params: Params) -> bool:
