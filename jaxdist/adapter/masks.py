@@ -12,7 +12,6 @@ from jaxdist.adapter.selectors import PARAMS, Selector
 from jaxdist.adapter.structure import Flat, flatten
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
-from jaxdist.utils.result_warnings import warn
 
 
 def select(
@@ -35,7 +34,7 @@ def select(
       A function from parameters to a pytree of booleans, or of labels.
 
     Raises:
-      Refused: a selector matches nothing, or a trained array has no label.
+      Refused: a selector matches nothing, a label gets no array, or a trained array has no label.
 
     Example:
       >>> import jax.numpy as jnp, optax, jaxdist as jd
@@ -60,10 +59,9 @@ def select(
         for label, label_selector in labels.items():
             matches = _select_indices(label, label_selector, flat)
             if matches and matches <= values.keys() and label_selector is not ...:
-                warn(
+                raise Refused(
                     f"no array gets the label {label!r}, because the first label that matches counts; write "
-                    f"it before {values[min(matches)]!r}",
-                    stacklevel=2,
+                    f"it before {values[min(matches)]!r}, or leave it out"
                 )
             for index in matches:
                 values.setdefault(index, label)

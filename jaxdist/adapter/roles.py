@@ -10,7 +10,6 @@ from jaxdist.adapter.leaves import format_path, to_name
 from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.structure import Entry, Flat, Role
 from jaxdist.errors import Refused
-from jaxdist.utils.result_warnings import warn
 
 
 class Untrained(NamedTuple):
@@ -77,17 +76,16 @@ def assign_roles(flat: Flat, untrained: Untrained) -> tuple[Entry, ...]:
     """Assigns a role to each array. Frozen takes precedence over mutable, and both over personal.
 
     Raises:
-      Refused: a selector matches nothing, or nothing is left to train.
+      Refused: a selector matches nothing or has no effect, or nothing is left to train.
     """
     frozen = {i for selector in untrained.frozen for i in _select_frozen(selector, flat)}
     mutable: set[int] = set()
     for selector in untrained.mutable:
         matches = selectors.select("mutable", selector, flat)
         if matches and matches <= frozen:
-            warn(
+            raise Refused(
                 f"mutable={selectors.format_selector(selector)} has no effect, because frozen= also selects "
-                f"all of its arrays, which then never change; leave them out of one of the two",
-                stacklevel=2,
+                f"all of its arrays, which then never change; leave them out of one of the two"
             )
         mutable |= matches
 

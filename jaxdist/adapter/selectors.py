@@ -20,7 +20,6 @@ from jaxdist.adapter.leaves import (
 )
 from jaxdist.adapter.structure import Flat
 from jaxdist.errors import Refused
-from jaxdist.utils.result_warnings import warn
 
 # A path or a glob, a type, a predicate, a boolean tree, or a collection of these.
 Selector = Any
@@ -51,10 +50,7 @@ def as_tuple(argument: str, selection: Selector) -> tuple[Selector, ...]:
     if isinstance(selection, Mapping) and any(
         isinstance(x, str) for x in jax.tree.leaves(selection)
     ):
-        warn(
-            f"{_NO_LABELS.format(argument)}. All of {[*selection]} are selected, whatever their labels are",
-            stacklevel=2,
-        )
+        raise Refused(_NO_LABELS.format(argument))
     if callable(selection) and jax.tree_util.all_leaves([selection]):
         return (selection,)
     if (

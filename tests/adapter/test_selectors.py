@@ -193,9 +193,9 @@ def by_path(is_decayed):
     return decay(lambda params: jax.tree.map_with_path(lambda path, _: is_decayed(path), params))
 
 
-def test_a_mask_that_picks_other_arrays_than_under_nnx_gets_a_warning():
+def test_a_mask_that_picks_other_arrays_than_under_nnx_is_rejected():
     optimizer = by_path(lambda path: "bias" not in str(path) and "out" not in list_keys(path))
-    with pytest.warns(jd.ResultWarning, match="other arrays .* than under nnx.Optimizer"):
+    with pytest.raises(jd.Refused, match="other arrays .* than under nnx.Optimizer"):
         jd.execute(jd.all_reduce(optimizer), lambda *_: None, workers=2).abstract_state(Net())
 
 
@@ -256,8 +256,8 @@ def test_masks_and_labels_of_the_whole_model_mean_what_they_mean_in_optax(name, 
 def test_a_mask_function_is_a_selector_and_labels_are_not():
     assert having("personal", TREE, personal=no_bias) == ["body/w", "head/w"]
     assert jd.select(TREE, no_bias)(TREE) == no_bias(TREE)
-    with pytest.warns(UserWarning, match="frozen was given labels"):
-        assert having("frozen", TREE, frozen={"body": "x"}) == having("frozen", TREE, frozen="body")
+    with pytest.raises(jd.Refused, match="frozen was given labels"):
+        having("frozen", TREE, frozen={"body": "x"})
     with pytest.raises(jd.Refused, match="frozen was given labels"):
         having("frozen", TREE, frozen=lambda params: {"body": "frozen", "head": "trained"})
 
@@ -269,10 +269,10 @@ def test_the_names_of_linen_collections_do_not_break_other_selections():
     assert having("mutable", variables, personal="batch_stats") == ["batch_stats/mean"]
 
 
-def test_a_selector_that_another_cancels_is_named():
-    with pytest.warns(UserWarning, match="mutable='out' has no effect"):
+def test_a_selector_that_another_cancels_is_rejected():
+    with pytest.raises(jd.Refused, match="mutable='out' has no effect"):
         having("frozen", Net(), frozen=nnx.Not(nnx.LoRAParam), mutable="out")
-    with pytest.warns(UserWarning, match="no array gets the label 'muon'.* before 'adam'"):
+    with pytest.raises(jd.Refused, match="no array gets the label 'muon'.* before 'adam'"):
         jd.select(TREE, adam=..., muon="**/w")
 
 

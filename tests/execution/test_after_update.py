@@ -81,11 +81,11 @@ def test_neither_a_skipped_step_nor_a_waiting_client_misses_a_copy():
     np.testing.assert_array_equal(model["target"], model["online"])
 
 
-def test_a_mutable_array_that_nothing_updates_is_named():
+def test_a_mutable_array_that_nothing_updates_is_rejected():
     trainer = jd.execute(
         SGD, loss, workers=2, mutable=["target", "mean"], after_update=copy_weights
     )
-    with pytest.warns(UserWarning, match="'mean' is mutable, but neither"):
+    with pytest.raises(jd.Refused, match="'mean' is mutable, but neither"):
         trainer.check(trainer.abstract_state({**START, "mean": 0.0}), X[0])
 
 

@@ -15,8 +15,8 @@ import optax
 
 from jaxdist.adapter.leaves import is_module
 from jaxdist.adapter.split_model import SplitModel, get_trained_part, make_other_views
+from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
-from jaxdist.utils.result_warnings import warn
 
 
 @jax.tree_util.register_pytree_with_keys_class
@@ -50,7 +50,7 @@ def choose_view(optimizer: optax.GradientTransformation | None, model: Any) -> A
     chosen = model if position == 0 else [model, *make_other_views(model)][position]
     if is_ambiguous:
         last_path, _ = jax.tree.leaves_with_path(get_trained_part(chosen))[-1]
-        warn(
+        raise Refused(
             "the optimizer picks other arrays by their paths than under nnx.Optimizer, because a path reads "
             f"{jax.tree_util.keystr(last_path)} here; write its mask or labels with jd.select, as in "
             "mask=jd.select(model, '**/kernel')"

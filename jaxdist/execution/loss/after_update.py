@@ -25,7 +25,6 @@ from jaxdist.execution.loss.signatures import bind_step
 from jaxdist.jaxprs.traversal import propagate
 from jaxdist.type_aliases import Params
 from jaxdist.utils.keys import is_key, wrapped_like
-from jaxdist.utils.result_warnings import warn
 from jaxdist.worker.sequential_vmap import isolate
 
 
@@ -116,12 +115,10 @@ def check(
     for i, entry in enumerate(layout.entries):
         is_named = entry.is_optional and not entry.is_state
         if is_named and _name_subtree(layout, i) not in changing:
-            warn(
+            raise Refused(
                 f"{format_path(entry.path)!r} is mutable, but neither the loss nor after_update changes it; "
-                "return its update in aux under that path, or name it in frozen=",
-                stacklevel=2,
+                "return its update in aux under that path, or name it in frozen="
             )
-            return
 
 
 def _name_subtree(layout: Layout, index: int) -> str:
