@@ -17,7 +17,7 @@ from jaxdist.algorithms.features.compose import compose
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
 from jaxdist.execution.cache_guard import guard_compilation_cache
-from jaxdist.execution.checks.outer_guards import skipped_by_another, warn_if_chained
+from jaxdist.execution.checks.outer_guards import check_not_chained, skipped_by_another
 from jaxdist.execution.gradient import where_active
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.type_aliases import Params
@@ -70,7 +70,8 @@ def as_optax(
 
     Raises:
       Refused: `reduced` has another value, or is `"sum"` where JAX sums no gradient, or is missing
-        for a gradient whose type is the same for all workers; or the algorithm communicates outside the axis.
+        for a gradient whose type is the same for all workers; or the algorithm communicates outside the axis;
+        or a transformation around this one would skip or change the exchange between the workers.
 
     Example:
       >>> import jaxdist as jd
@@ -122,7 +123,7 @@ def as_optax(
         skipped = None if reduced else skipped_by_another(updates)
         is_shared = _has_shared_params(algorithm, state)
         if not is_shared:
-            warn_if_chained()
+            check_not_chained(params)
 
         # The state takes over the caller's parameters, which may have changed since the last update.
         old_state = state

@@ -352,7 +352,7 @@ def test_the_global_model_and_its_ema_are_those_of_the_clipped_weights(x64, rate
 
 
 @pytest.mark.medium
-def test_a_guard_around_it_skips_on_all_workers_of_a_vmap_and_is_named_elsewhere(x64):
+def test_a_guard_around_it_skips_on_all_workers_of_a_vmap_and_is_rejected_elsewhere(x64):
     optimizer = optax.apply_if_finite(jd.as_optax(jd.all_reduce(optax.sgd(1.0))), 3)
     start, grads = jnp.zeros((4, 5)), GRADS.copy()
     grads[2, 1, 0] = np.nan
@@ -362,11 +362,11 @@ def test_a_guard_around_it_skips_on_all_workers_of_a_vmap_and_is_named_elsewhere
 
     expected = -GRADS[:, [0, 2, 3]].sum(1).mean(0)
     np.testing.assert_allclose(MAPS["vmap"](train)(start, grads), [expected] * 4)
-    with pytest.warns(UserWarning, match="apply_if_finite around jd.as_optax"):
+    with pytest.raises(jd.Refused, match="apply_if_finite around jd.as_optax"):
         jax.eval_shape(jax.pmap(train, "worker"), start, grads)
 
 
-def test_transformations_that_spoil_an_exchange_from_outside_are_named():
+def test_transformations_that_spoil_an_exchange_from_outside_are_rejected():
     def trace(optimizer):
         jax.eval_shape(
             MAPS["vmap"](lambda x: optimizer.update(x, optimizer.init(x), x)), jnp.ones(W)
@@ -374,13 +374,13 @@ def test_transformations_that_spoil_an_exchange_from_outside_are_named():
 
     local = jd.as_optax(jd.local_sgd(SGD, period=2))
     trace(optax.chain(optax.clip(1.0), local))
-    trace(optax.chain(local, optax.zero_nans()))
+    trace(optax.chain(local, optax.zero_nans(), optax.identity()))
     trace(optax.chain(jd.as_optax(jd.all_reduce(SGD)), optax.scale(0.1)))
-    with pytest.warns(UserWarning, match="chain changes the updates"):
+    with pytest.raises(jd.Refused, match="chain changes the updates"):
         trace(optax.chain(local, optax.scale(0.1)))
     with (
         jax.numpy_dtype_promotion("standard"),
-        pytest.warns(UserWarning, match="MultiSteps around"),
+        pytest.raises(jd.Refused, match="MultiSteps around"),
     ):
         trace(optax.MultiSteps(local, 2, should_skip_update_fn=optax.skip_not_finite))
 

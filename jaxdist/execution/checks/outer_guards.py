@@ -5,7 +5,7 @@ A guard that skips steps sees the gradient of one worker, so that worker alone w
 
 import inspect
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import jax
@@ -14,8 +14,8 @@ import optax
 
 from jaxdist import worker
 from jaxdist.algorithms.optax_tools.skipped_steps import all_finite
+from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
-from jaxdist.utils.result_warnings import warn
 from jaxdist.worker import scope
 
 FINITE = "apply_if_finite"
@@ -32,30 +32,41 @@ def _find_callers(*names: str) -> Iterator[tuple[str, dict[str, Any]]]:
             yield name, frame.f_locals
 
 
-def _has_later_transformation(chain_variables: dict[str, Any]) -> bool:
-    """Whether a chain continues with more than `optax.zero_nans`, which changes no finite update."""
+def _changes_updates(function: Callable[..., Any], state: Any, params: Params) -> bool:
+    """Whether the `update` of a transformation changes finite updates."""
+    if isinstance(state, optax.ZeroNansState):
+        return False
+    try:
+        program = jax.make_jaxpr(lambda *x: function(*x)[0])(params, state, params).jaxpr
+    except TypeError:  # It needs further arguments.
+        return True
+    return program.outvars != program.invars[: len(program.outvars)]
+
+
+def _has_later_change(chain_variables: dict[str, Any], params: Params) -> bool:
     functions = chain_variables.get("update_fns", ())
     if chain_variables.get("fn") not in functions:
         return False
-    later_states = chain_variables.get("state", ())[functions.index(chain_variables["fn"]) + 1 :]
-    return not all(isinstance(state, optax.ZeroNansState) for state in later_states)
+    start = functions.index(chain_variables["fn"]) + 1
+    later = zip(functions[start:], chain_variables.get("state", ())[start:], strict=False)
+    return any(_changes_updates(function, state, params) for function, state in later)
 
 
-def warn_if_chained() -> None:
-    """Warns of a later transformation in `optax.chain`, for updates that also synchronize the workers."""
-    if any(_has_later_transformation(variables) for _, variables in _find_callers(CHAIN)):
-        warn(
+def check_not_chained(params: Params) -> None:
+    """Rejects a later transformation in `optax.chain`, for updates that also synchronize the workers."""
+    if any(_has_later_change(variables, params) for _, variables in _find_callers(CHAIN)):
+        raise Refused(
             "optax.chain changes the updates of jd.as_optax, which also contain the averaging of the "
-            "workers; put the learning rate and other transformations inside the algorithm",
-            stacklevel=4,
+            "workers; put the learning rate and other transformations inside the algorithm, and project "
+            "the parameters after optax.apply_updates"
         )
 
 
 def skipped_by_another(grads: Params) -> jax.Array | None:
-    """Whether a guard skips this step on another worker only; None without a guard, or with a warning.
+    """Whether a guard skips this step on another worker only; None without a guard.
 
     Under `jax.vmap` a worker that skips still runs the update, so the others can learn of it. On its own
-    device it does not.
+    device it does not, so such a guard is rejected.
     """
     guards = set()
     for name, variables in _find_callers(FINITE, SPIKES, MULTI_STEPS):
@@ -71,10 +82,8 @@ def skipped_by_another(grads: Params) -> jax.Array | None:
         is_finite = all_finite(grads)
         return is_finite & (worker.sum((~is_finite).astype(jnp.int32)) > 0)
 
-    warn(
-        f"{max(guards)} around jd.as_optax lets one worker skip an exchange in which the others take part, "
-        f"which hangs or spoils their models; put it inside: jd.all_reduce({max(guards)}(...)), or write "
-        "jd.as_optax(algorithm, reduced='mean') if you have averaged the gradients",
-        stacklevel=4,
+    raise Refused(
+        f"{max(guards)} around jd.as_optax would let one worker skip an exchange in which the others "
+        f"take part, which hangs or spoils their models; put it inside: jd.all_reduce({max(guards)}(...)), "
+        "or write jd.as_optax(algorithm, reduced='mean') if you have averaged the gradients"
     )
-    return None
