@@ -69,5 +69,5 @@ def test_a_step_in_bfloat16_says_what_a_t4_computes_instead(monkeypatch):
 
     monkeypatch.setattr(jax.Device, "compute_capability", "7.5", raising=False)
     lower(jnp.float16)
-    with pytest.warns(jd.ResultWarning, match="has no bfloat16, so it multiplies .* in float32"):
+    with pytest.warns(UserWarning, match="has no bfloat16, so it multiplies .* in float32"):
         lower(jnp.bfloat16)

@@ -4,6 +4,7 @@ JAX's attention asks for `F16_F16_F32` or `BF16_BF16_F32`. XLA rejects the forme
 latter on GPUs without bfloat16. The default algorithm computes such products in float32 there.
 """
 
+import warnings
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -14,7 +15,6 @@ from jax import lax
 
 from jaxdist.execution.rewrites.rewriter import Replacement, Rule
 from jaxdist.jaxprs import JaxprEqn, Primitive, get_array_type, primitives
-from jaxdist.utils import result_warnings
 from jaxdist.utils.gpu_generations import lacks_bfloat16
 
 NO_BFLOAT16 = (
@@ -50,7 +50,7 @@ def multiplies_bfloat16(equations: Iterable[JaxprEqn]) -> bool:
 def warn_of_bfloat16(device: Any, equations: Sequence[JaxprEqn]) -> list[JaxprEqn]:
     """A pass for a GPU without bfloat16, which changes nothing."""
     if multiplies_bfloat16(equations):
-        result_warnings.warn(NO_BFLOAT16.format(device.device_kind))
+        warnings.warn(NO_BFLOAT16.format(device.device_kind), stacklevel=2)
     return list(equations)
 
 
