@@ -1,6 +1,5 @@
 """A model's constraints, types and `shard_map` work as written, also if they name the user's mesh."""
 
-import contextlib
 from functools import partial
 
 import jax
@@ -190,20 +189,45 @@ def test_a_map_that_takes_its_specs_from_a_type_gets_those_of_jit():
     assert metrics["loss"] == pytest.approx(x.reshape(8, 4).var(1).mean())
 
 
-@pytest.mark.parametrize("is_mean", [False, True])
-def test_a_sum_along_the_axis_of_the_workers_gets_a_warning_and_a_mean_gets_none(is_mean):
-    mesh = make_mesh()
+def make_summing_trainer(reduce):
+    mesh = jax.sharding.Mesh(np.array(jax.devices()[:4]), ("data",))
 
-    @jax.shard_map(mesh=mesh, in_specs=(P(), HIDDEN), out_specs=P())
+    @jax.shard_map(mesh=mesh, in_specs=(P(), P("data")), out_specs=P())
     def loss_fn(w, x):
-        if is_mean:
-            return lax.pmean(jnp.mean(w * x), ("data", "model"))
-        return lax.psum(jnp.mean(w * x), ("data", "model")) / mesh.size
+        return reduce(w * x)
 
-    algorithm = jd.local_sgd(optax.sgd(RATE), period=1)
-    trainer = jd.execute(algorithm, lambda w, x: loss_fn(w, x), mesh=mesh, worker_axis="data")
-    with contextlib.nullcontext() if is_mean else pytest.warns(jd.ResultWarning, match="lax.pmean"):
-        trainer.check(trainer.abstract_state(np.float32(1)), BATCH["x"])
+    algorithm = jd.all_reduce(optax.sgd(1.0))
+    return jd.execute(algorithm, lambda w, x: loss_fn(w, x), mesh=mesh, worker_axis="data")
+
+
+# Four workers have four examples each, so the value of a divisor does not tell which of the two it is.
+EXAMPLES = np.arange(32, dtype=np.float32).reshape(16, 2)
+MEANS = {
+    "pmean": lambda y: lax.pmean(y.mean(), "data"),
+    "axis_size": lambda y: lax.psum(y.mean(), "data") / lax.axis_size("data"),
+    "count": lambda y: lax.psum(y.sum(), "data") / lax.psum(jnp.ones_like(y).sum(), "data"),
+    "size": lambda y: lax.psum(y.mean(1).sum(), "data") / lax.psum(len(y), "data"),
+    "rows": lambda y: lax.psum(y.sum() / 2, "data") / lax.psum(len(y), "data"),
+}
+TOO_SMALL = {
+    "mean": lambda y: lax.psum(y.mean(), "data") / 4,
+    "factor": lambda y: 1 / 4 * lax.psum(y.mean(), "data"),
+    "sum": lambda y: lax.psum(y.sum(), "data") / (y.size * 4),
+}
+
+
+@pytest.mark.parametrize("name", MEANS)
+def test_a_mean_along_the_axis_of_the_workers_is_that_of_the_whole_batch(name):
+    trainer = make_summing_trainer(MEANS[name])
+    state, _ = trainer.step(trainer.init(np.float32(0)), EXAMPLES)
+    assert trainer.readout(state) == -EXAMPLES.mean()
+
+
+@pytest.mark.parametrize("name", TOO_SMALL)
+def test_a_sum_that_is_divided_by_the_size_of_the_workers_axis_is_rejected(name):
+    trainer = make_summing_trainer(TOO_SMALL[name])
+    with pytest.raises(jd.Refused, match=r"4 times too small; write jax\.lax\.pmean"):
+        trainer.check(trainer.abstract_state(np.float32(0)), EXAMPLES)
 
 
 def test_a_step_with_nested_maps_runs_inside_the_users_jit():

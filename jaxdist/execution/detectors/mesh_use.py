@@ -1,54 +1,113 @@
-"""Finds a loss that uses the user's mesh in a way that is probably not meant."""
+"""Finds a loss that uses the user's mesh in a way that gives a wrong mean, or leaves devices idle."""
 
 import math
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxdist.adapter.annotations import collect_axes
 from jaxdist.execution.detectors.findings import Finding, TracedStep
+from jaxdist.execution.loss.batch_axes import resize_shapes, select_examples
 from jaxdist.execution.sharding.batch_layouts import get_layout
-from jaxdist.jaxprs.table import get_primitive_name
-from jaxdist.jaxprs.traversal import is_literal, walk_equations
+from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs.table import REARRANGEMENTS, get_primitive_name
+from jaxdist.jaxprs.traversal import is_literal, propagate, walk_equations
 
 SUMS = {"psum", "psum_invariant"}
 # With these a model may give work to an axis by itself.
 PLACEMENTS = {"shard_map", "sharding_constraint", "reshard"}
 
 
+class Sum(NamedTuple):
+    """A result of `psum`.
+
+    Attributes:
+      devices: the number of a worker's devices over which it sums.
+      terms: the number of elements that each device has summed before; 0 if it has not.
+    """
+
+    devices: int
+    terms: int
+
+
 def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
-    """Finds a sum along the axis of the workers, which a model may divide by its size in the mesh."""
-    trace = step.trace
-    axes = step.spec.axes
-    if axes.user is None or axes.user.worker_axis is None:
+    """Finds a sum along the axis of the workers that is divided by the size of that axis in the mesh."""
+    user = step.spec.axes.user
+    if user is None or user.worker_axis is None:
         return
-    axis = axes.user.worker_axis
-    workers = axes.user.mesh.shape[axis]
-    sizes = axes.user.inner.shape
-    divisors: dict[int, Any] = {
-        id(x.invars[0]): x.invars[1]
-        for x in walk_equations(trace.program)
-        if get_primitive_name(x) == "div"
-    }
+    axis = user.worker_axis
+    workers = user.mesh.shape[axis]
+    if workers == 1:
+        return
 
-    def is_mean(summed: Any) -> bool:
-        """`lax.pmean` divides by the sizes that its axes have within a worker."""
-        count = math.prod(sizes.get(name, 1) for name in summed.params["axes"])
-        found: list[Any] = [divisors.get(id(x)) for x in summed.outvars]
-        return all(is_literal(x) and np.all(x.val == count) for x in found)
-
-    sums = [
-        x
-        for x in walk_equations(trace.program)
-        if get_primitive_name(x) in SUMS and axis in x.params["axes"]
+    divisions = _list_divisions(step.trace.program, axis, user.inner.shape)
+    is_wrong = any(_is_close(divisor, x.devices * x.terms * workers) for x, divisor in divisions)
+    suspects = [
+        position
+        for position, (x, divisor) in enumerate(divisions)
+        if _is_close(divisor, x.devices * workers) and x.terms != workers
     ]
-    if workers > 1 and not all(map(is_mean, sums)):
-        yield Finding(
-            f"{trace.name} sums along {axis!r}, which has the size 1 within each of the {workers} workers, "
-            f"so the sum covers only one worker's slice; for a mean write jax.lax.pmean, or divide by "
-            f"jax.lax.axis_size({axis!r}) and not by mesh.shape[{axis!r}]"
+    if suspects and not is_wrong:  # The divisor may be a number of examples by chance.
+        axes, _ = select_examples(step.spec.execution.batch_axes, step.inputs.batch)
+        larger = step.try_trace(step.spec, resize_shapes(step.inputs.batch, axes, times=2))
+        others = divisions
+        if larger is not None:
+            others = _list_divisions(larger.program, axis, user.inner.shape)
+        is_wrong = any(
+            position in suspects and divisor == other
+            for position, ((_, divisor), (_, other)) in enumerate(
+                zip(divisions, others, strict=False)
+            )
         )
+
+    if is_wrong:
+        yield Finding(
+            f"{step.trace.name} divides a sum along {axis!r} by the size of that axis in the mesh, but the "
+            f"axis has the size 1 within each worker, so the result is {workers} times too small; write "
+            f"jax.lax.pmean, or divide by jax.lax.axis_size({axis!r}) and not by mesh.shape[{axis!r}]",
+            refusal="worker_sum",
+        )
+
+
+def _list_divisions(
+    program: ClosedJaxpr, axis: str, sizes: Mapping[str, int]
+) -> list[tuple[Sum, float]]:
+    """The sums along an axis that a jaxpr divides by a constant, each with that constant."""
+    divisions = []
+
+    def follow(equation: JaxprEqn, operands: list[Any]) -> Sum | float | None:
+        name = get_primitive_name(equation)
+        atoms = zip(equation.invars, operands, strict=True)
+        values = [_read_number(atom) if is_literal(atom) else x for atom, x in atoms]
+        match values:
+            case [value] if name in REARRANGEMENTS:
+                return value
+            case [_] if name == "reduce_sum":
+                shape = get_array_type(equation.invars[0]).shape
+                return Sum(0, math.prod(shape[i] for i in equation.params["axes"]))
+            case [value, *_] if name in SUMS and axis in equation.params["axes"]:
+                devices = math.prod(sizes.get(x, 1) for x in equation.params["axes"])
+                return Sum(devices, value.terms if isinstance(value, Sum) else 0)
+            case [Sum() as total, float(divisor)] if name == "div" and total.devices:
+                divisions.append((total, divisor))
+            case [Sum() as total, float(factor)] | [float(factor), Sum() as total]:
+                if name == "mul" and total.devices and factor:
+                    divisions.append((total, 1 / factor))
+        return None
+
+    propagate(program, [None] * len(program.in_avals), follow, empty=None, join=lambda _: None)
+    return divisions
+
+
+def _is_close(divisor: float, count: int) -> bool:
+    """The reciprocal of a factor in float32 is not exact."""
+    return math.isclose(divisor, count, rel_tol=1e-6)
+
+
+def _read_number(literal: Any) -> float | None:
+    value = np.asarray(literal.val)
+    return float(value) if value.shape == () and value.dtype.kind in "fiuV" else None
 
 
 def find_idle_axes(step: TracedStep) -> Iterator[Finding]:
