@@ -9,7 +9,7 @@ from jaxdist.adapter.leaves import Path, is_module, to_path
 WEIGHTS = "params"
 STATISTICS = "batch_stats"
 # The collection of `Module.perturb`, and the usual ones of `Module.sow`. A tuple under any other name may
-# hold a weight, so it is trained, and `lost_updates` warns if a Linen model gets it.
+# hold a weight, so it is trained, and `lost_updates` rejects it if a Linen model gets it.
 PERTURBATIONS = "perturbations"
 SOWN = ("intermediates", "losses")
 

@@ -14,11 +14,11 @@ from jax.core import Tracer
 
 from jaxdist.adapter.abstract import abstract_model, call_with_key_if_needed, is_function
 from jaxdist.adapter.leaves import is_instance, is_module
+from jaxdist.adapter.linen_collections import STATISTICS
 from jaxdist.adapter.split_model import list_entries, merge, split, to_evaluate
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
-from jaxdist.utils.result_warnings import warn
 
 # The arguments by which a model is told its mode, with their values in training.
 MODES = {"train": True, "training": True, "is_training": True, "deterministic": False}
@@ -71,8 +71,8 @@ def make_network(model: Any, inputs: Inputs, *, overrides: Collection[str] = ())
     Args:
       model: the model.
       inputs: the shapes of its arguments for a batch of one example.
-      overrides: those of `MODES` that a Linen module gets although they have a default. With any mode its
-        parameters are all of its variables, which stored runs of the other modules do not have.
+      overrides: those of `MODES` that count as required although they have a default. With a required
+        mode the parameters of a Linen module are all of its variables, as its stored runs have them.
 
     Raises:
       Refused: `model` is not a model of a supported library.
@@ -152,19 +152,19 @@ def _make_inputs(inputs: Inputs) -> list[jax.Array]:
 
 
 def _from_linen(model: Any, inputs: Inputs, overrides: Collection[str]) -> Network:
-    """The parameters are all variables of a module that has modes, and else the collection `params`."""
+    """The parameters are all variables of a module with a required mode or statistics, or else `params`."""
     arguments = _list_arguments(model)
-    modes = []
-    for name in MODES:
-        if name not in arguments:
-            continue
-        if _is_required(arguments[name]) or name in overrides:
-            modes.append(name)
-        else:
-            warn(
-                f"{name}={arguments[name].default!r} of {type(model).__name__} is the same in training and "
-                "in tests; remove its default, so that the task sets it"
-            )
+    names = [name for name in MODES if name in arguments]
+    modes = [name for name in names if _is_required(arguments[name]) or name in overrides]
+    # As with `linen.merge_param`, a default of None leaves the mode to a field of the module.
+    optional_modes = [
+        name
+        for name in names
+        if name not in modes
+        and (arguments[name].default is not None or getattr(model, name, None) is None)
+    ]
+    if optional_modes and not modes and _has_statistics(model, inputs, optional_modes):
+        modes = optional_modes
 
     init = partial(_init_model, model, tuple(inputs), tuple(modes))
 
@@ -175,23 +175,31 @@ def _from_linen(model: Any, inputs: Inputs, overrides: Collection[str]) -> Netwo
             return _jit_quickly(_init_model, static_argnums=(0, 1, 2))(*init.args, key)
         return _jit_quickly(init)(key)
 
-    def apply(params: Params, *inputs: Any) -> Any:
-        return model.apply({"params": params}, *inputs)
+    def to_variables(params: Params) -> Params:
+        return params if modes else {"params": params}
 
-    if not modes:
-        return Network(init, apply, compiled_init=compiled_init)
+    def predict(params: Params, *inputs: Any) -> Any:
+        options = _make_mode_options([*modes, *optional_modes], is_training=False)
+        return model.apply(to_variables(params), *inputs, **options)
 
-    mutable = sorted({*jax.eval_shape(init, jax.random.key(0))} - {"params"})
+    if not (modes or optional_modes):
+        return Network(init, predict, compiled_init=compiled_init)
 
-    def train(variables: Params, key: jax.Array, *inputs: Any) -> tuple[Any, Updates]:
-        options = _make_mode_options(modes, is_training=True)
+    mutable = sorted({*to_variables(jax.eval_shape(init, jax.random.key(0)))} - {"params"})
+
+    def train(params: Params, key: jax.Array, *inputs: Any) -> tuple[Any, Updates]:
+        options = _make_mode_options([*modes, *optional_modes], is_training=True)
         output, updates = model.apply(
-            variables, *inputs, **options, mutable=mutable, rngs={"dropout": key}
+            to_variables(params), *inputs, **options, mutable=mutable, rngs={"dropout": key}
         )
         return output, dict(updates)
 
-    predict = partial(model.apply, **_make_mode_options(modes, is_training=False))
     return Network(init, predict, train, tuple(mutable), compiled_init)
+
+
+def _has_statistics(model: Any, inputs: Inputs, modes: Sequence[str]) -> bool:
+    options = _make_mode_options(modes, is_training=False)
+    return STATISTICS in jax.eval_shape(partial(model.init, **options), jax.random.key(0), *inputs)
 
 
 def _init_model(model: Any, inputs: Inputs, modes: Sequence[str], key: jax.Array) -> Params:
@@ -361,12 +369,6 @@ def _from_keras(model: Any, inputs: Inputs) -> Network:
     }
     if not all(isinstance(x, jax.Array) for x in initial["params"]):
         raise Refused("the model of Keras has another backend: set KERAS_BACKEND=jax")
-    constrained = [x.path for x in model.trainable_variables if x.constraint is not None]
-    if constrained:
-        warn(
-            f"the constraint of {constrained[0]} is ignored, because only the optimizers of Keras apply it; "
-            "project the weight in your optimizer, as in docs/training/several_networks.md"
-        )
 
     def call(variables: Params, key: jax.Array | None, *inputs: Any) -> tuple[Any, Updates]:
         output, state, losses = model.stateless_call(

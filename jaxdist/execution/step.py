@@ -124,6 +124,7 @@ def worker_step(
         value=_withhold(gradient.loss) if spec.loss.is_private else gradient.loss,
         objective=_make_objective(spec, weights.frozen, inputs, loss_key),
         **variant,
+        **spec.traced.changes.make_options(weights, inputs),
     )
     if overflow is None:
         new_state = update()

@@ -1,4 +1,4 @@
-"""Running statistics of a Flax model are kept, or the loss gets a warning."""
+"""Running statistics of a Flax model are kept, or the loss is rejected."""
 
 import jax
 import jax.numpy as jnp
@@ -27,9 +27,9 @@ def step(norm, *, returned=False, **merged):
     return trainer.step(trainer.init(params), BATCH)[1]
 
 
-def test_a_loss_that_drops_batch_statistics_gets_a_warning(standard_promotion):
+def test_a_loss_that_drops_batch_statistics_is_rejected(standard_promotion):
     norm = nnx.BatchNorm(3, rngs=nnx.Rngs(0))
-    with pytest.warns(jd.ResultWarning, match="loss updates the running statistics of a BatchNorm"):
+    with pytest.raises(jd.Refused, match="loss updates the running statistics of a BatchNorm"):
         step(norm, copy=True)
 
 
@@ -71,21 +71,52 @@ def test_a_linen_loss_returns_them_or_is_told_to(standard_promotion):
     with pytest.raises(jd.Refused, match="dropped does not return 'batch_stats', which is mutable"):
         linen_step(variables, dropped, mutable=["batch_stats"])
     jax.tree.map(np.testing.assert_array_equal, linen_step(variables, kept), trained)
-    with pytest.warns(jd.ResultWarning, match="dropped updates the running statistics"):
+    with pytest.raises(jd.Refused, match="dropped updates the running statistics"):
         linen_step(variables, dropped)
-    with pytest.warns(
-        jd.ResultWarning, match="of_a_constant updates the running statistics of a Batch"
-    ):
+    with pytest.raises(jd.Refused, match="of_a_constant updates the running statistics of a Batch"):
         linen_step(variables["params"], of_a_constant)
 
 
-def test_statistics_that_nothing_reads_may_be_frozen_as_the_warning_advises(standard_promotion):
+def test_statistics_that_nothing_reads_may_be_frozen_as_the_error_advises(standard_promotion):
     variables = NORM.init(jax.random.key(0), BATCH[0])
 
     def loss(variables, batch):
         return NORM.apply(variables, batch, mutable=["batch_stats"])[0].mean()
 
-    with pytest.warns(jd.ResultWarning, match='frozen="batch_stats"'):
+    with pytest.raises(jd.Refused, match='frozen="batch_stats"'):
         linen_step(variables, loss)
     trained = linen_step(variables, loss, frozen="batch_stats")
     np.testing.assert_allclose(trained["params"]["bias"], -0.1 / 3, rtol=1e-5)
+
+
+def check(loss, model):
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
+    trainer.check(trainer.abstract_state(model), BATCH)
+
+
+def normalize(variables, x):
+    return NORM.apply(variables, x, mutable=["batch_stats"])[0].max()
+
+
+def test_a_discriminator_may_drop_its_statistics_and_an_encoder_of_two_views_may_not():
+    variables = NORM.init(jax.random.key(0), BATCH[0])
+
+    def of_gan(model, real, key):
+        fake = model["generator"] * jax.random.normal(key, real.shape)
+        return normalize(model["critic"], real) - normalize(model["critic"], fake)
+
+    def of_critic(critic, real, key):
+        return normalize(critic, real) - normalize(critic, jax.random.normal(key, real.shape))
+
+    def of_two_views(encoder, x, key):
+        return normalize(encoder, x) - normalize(encoder, x + jax.random.normal(key, x.shape))
+
+    check(of_gan, {"generator": 1.0, "critic": variables})
+    check(lambda w, x: normalize(variables, w * x), 1.0)
+    check(of_critic, variables)
+    with pytest.raises(jd.Refused, match="of_two_views updates the running statistics"):
+        check(of_two_views, variables)
+
+
+def test_a_model_that_is_given_no_statistics_drops_none():
+    check(normalize, {"params": NORM.init(jax.random.key(0), BATCH[0])["params"]})

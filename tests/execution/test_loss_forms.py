@@ -75,8 +75,6 @@ def test_a_loss_may_make_its_keys_from_the_step():
     make_key = partial(jax.random.fold_in, jax.random.PRNGKey(7))
     _, metrics = train(lambda w, x, step: report(w, x, make_key(step), step))
     assert metrics["draw"] == jax.random.uniform(make_key(1))
-    with pytest.warns(jd.ResultWarning, match="without its key"):
-        train(lambda w, x, step: report(w, x, make_key(0), step))
 
 
 def test_another_metric_named_loss_is_kept_next_to_the_loss():

@@ -1,7 +1,5 @@
 """A loss is plain JAX: whatever runs under jit runs in a worker, and never sees the others."""
 
-import contextlib
-
 import flax.linen as nn
 import jax
 import jax.numpy as jnp
@@ -119,9 +117,9 @@ def test_a_loss_that_runs_under_jit_has_the_same_gradient_in_a_worker(
     loss, params = LOSSES[name], start(name)
     each = [jax.jit(jax.value_and_grad(loss))(params, x) for x in X]
     algorithm = jd.gossip(optax.sgd(0.1), jd.topology.complete(W))
-    trainer = jd.execute(algorithm, of_worker(loss), workers=W, mesh=mesh_of(devices))
-    with pytest.warns(match="without its key") if name == "poisson" else contextlib.nullcontext():
-        state, metrics = trainer.step(trainer.init(params), X)
+    allow = "fixed_key" if name == "poisson" else ()
+    trainer = jd.execute(algorithm, of_worker(loss), workers=W, mesh=mesh_of(devices), allow=allow)
+    state, metrics = trainer.step(trainer.init(params), X)
     np.testing.assert_allclose(metrics["loss"], np.mean([v for v, _ in each]), rtol=1e-5)
     slope = jax.tree.map(lambda *leaves: sum(leaves) / W, *[g for _, g in each])
     expected = jax.tree.map(lambda p, g: p - 0.1 * g, params, slope)

@@ -1,6 +1,5 @@
-"""State is not trained, and whatever a loss changes is applied exactly or named in a warning."""
+"""State is not trained, and whatever a loss changes is applied exactly or rejected."""
 
-import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -47,6 +46,11 @@ def advance_carry(net):
     return {"output": net.carry.mean()}
 
 
+def advance_cache(net):
+    net.new = nnx.Cache(net.new[...] + 1 if hasattr(net, "new") else jnp.ones(2))
+    return {"output": net.new[...].mean()}
+
+
 ONES = np.ones(2, np.float32)
 LOST = {
     "'b' to float32, but it began as int32": (
@@ -60,13 +64,12 @@ LOST = {
         {"mutable": "b"},
     ),
     "sets 'carry' of its module": (Net, advance_carry, {}),
-    "sets 'calls' of its module": (Net, lambda net: setattr(net, "calls", 1), {}),
+    "sets 'calls' of its module": (Net, lambda net: setattr(net, "calls", net.calls + 1), {}),
     "sets 'net/new' of its module": (
         lambda: {"net": Net()},
-        lambda m: setattr(m["net"], "new", nnx.Cache(jnp.ones(2))),
+        lambda m: advance_cache(m["net"]),
         {},
     ),
-    "'target/bias', which is trained": (Net, copy_to_target, {}),
     "'target/bias', which is frozen": (Net, copy_to_target, {"frozen": "target"}),
     "'target/bias', which is in an NNX module": (
         Net,
@@ -83,18 +86,13 @@ LOST = {
         Codebook().apply,
         {},
     ),
-    "'losses/w/0' is not trained": (
-        lambda: {"params": ONES, "losses": {"w": (ONES,)}},
-        lambda m: None,
-        {},
-    ),
-    "'kl/z/0' is trained, although it is in the Linen": (
+    "'kl/z/0' would be trained, although it is in the Linen": (
         lambda: {"params": {"w": ONES}, "kl": {"z": (ONES,)}},
         lambda m: nn.Dropout(0.0, deterministic=True).apply(m, None),
         {},
     ),
     "a Variable and not an nnx.Param": (
-        lambda: {"w": nnx.Variable(jnp.ones(2))},
+        lambda: {"w": nnx.Param(jnp.ones(2)), "table": nnx.Variable(jnp.ones(2))},
         lambda m: None,
         {},
     ),
@@ -102,9 +100,9 @@ LOST = {
 
 
 @pytest.mark.parametrize("message", LOST)
-def test_an_update_that_is_not_applied_exactly_is_named(message):
+def test_an_update_that_is_not_applied_exactly_is_rejected(message):
     make, change, options = LOST[message]
-    with pytest.warns(UserWarning, match=message):
+    with pytest.raises(jd.Refused, match=message):
         check(make(), change, **options)
 
 
@@ -120,11 +118,11 @@ def test_a_module_that_is_updated_in_place_may_also_report_its_state():
         return {"count": 2 * net.count[...]}
 
     check(Counter(), update, mutable=["target", "count"])
-    with pytest.warns(jd.ResultWarning, match="'count', which is in an NNX module"):
+    with pytest.raises(jd.Refused, match="'count', which is in an NNX module"):
         check(Counter(), lambda net: {"count": net.count[...] + 1}, mutable="count")
 
 
-def test_state_that_begins_as_the_warning_advises_keeps_its_fractions():
+def test_state_that_begins_as_the_error_advises_keeps_its_fractions():
     trainer = trainer_of(lambda m, x, key: (m["w"], {"b": 0.9 * m["b"] + 0.5}), mutable="b")
     state = trainer.init({"w": 1.0, "b": jnp.asarray(0, jnp.float32)})
     state, _ = trainer.steps(state, np.stack([X] * 10))
@@ -147,13 +145,47 @@ def test_a_module_may_store_an_array_that_the_next_step_would_not_read():
     check(Net(), attend)
 
 
+def test_a_module_may_store_a_number_or_a_variable_that_every_call_sets_anew():
+    def note(net):
+        net.penalty = nnx.Variable(net.online.bias[...].sum())
+        return {"penalty": net.penalty[...]}
+
+    check(Net(), note)
+    check(Net(), lambda net: setattr(net, "calls", 2))
+
+
+def test_variables_of_another_type_are_trained_if_the_model_has_no_param():
+    check({"w": nnx.Variable(jnp.ones(2))}, lambda m: None)
+
+
+def test_a_weight_that_looks_like_a_sown_value_is_rejected_if_the_loss_reads_it():
+    model = {"params": ONES, "losses": {"w": (ONES,)}}
+    check(model, lambda m: None)
+    trainer = trainer_of(lambda m, x: (m["params"] * m["losses"]["w"][0]).sum())
+    with pytest.raises(jd.Refused, match="'losses/w/0' is not trained"):
+        trainer.check(trainer.abstract_state(model), X)
+
+
+def test_constants_of_linen_stay_as_they_are_once_they_are_frozen_as_the_error_advises():
+    def loss(variables, x):
+        return Codebook().apply(variables) or variables["codes"]["table"] @ variables["params"]["w"]
+
+    model = {"params": {"w": ONES}, "codes": {"table": ONES}}
+    trainer = trainer_of(loss)
+    with pytest.raises(jd.Refused, match="frozen='codes/table'.* allow='model_state'"):
+        trainer.step(trainer.init(model), X)
+    trainer = trainer_of(loss, frozen="codes/table")
+    trained = trainer.readout(trainer.step(trainer.init(model), X)[0])
+    np.testing.assert_array_equal(trained["codes"]["table"], ONES)
+
+
 def test_a_metric_of_one_weight_may_have_its_name():
     check({"mix": ONES}, lambda m: {"mix": nn.softmax(m["mix"])})
-    with pytest.warns(jd.ResultWarning, match="returns a value for 'target'"):
+    with pytest.raises(jd.Refused, match="returns a value for 'target'"):
         check({"w": ONES, "target": 2 * ONES}, lambda m: {"target": (m["target"] + m["w"]) / 2})
 
 
-def test_a_linen_collection_of_adapters_or_under_params_is_trained_without_a_warning():
+def test_a_linen_collection_of_adapters_or_under_params_is_trained():
     dropout = nn.Dropout(0.0, deterministic=True)
     check({"params": {"w": ONES}, "lora": {"a": 2 * ONES}}, lambda m: dropout.apply(m, None))
     check(
@@ -169,7 +201,7 @@ def test_an_unsigned_counter_may_add_a_signed_count():
     check({"w": ONES, "seen": np.uint32(0)}, count, mutable="seen")
 
 
-def test_modes_sown_values_and_updates_of_mutable_weights_get_no_warning():
+def test_modes_sown_values_and_updates_of_mutable_weights_pass():
     def change(net):
         net.eval()
         net.seen = nnx.Intermediate(jnp.ones(2))
@@ -206,19 +238,3 @@ def test_state_that_is_no_mean_over_the_examples_is_named_under_accumulation():
             accumulate(update)
     accumulate(lambda frames, x: frames + 2)  # A microbatch happens to have two examples.
     accumulate(lambda old, x: 0.9 * old + 0.1 * nn.softmax(x).var() + x.mean(where=x > 0))
-
-
-@pytest.mark.parametrize("options", [{"workers": 3}, {"workers": 1, "accumulate": 2}])
-def test_a_fixed_key_in_a_module_gets_a_warning_whose_fix_works(options):
-    def loss(net, x):
-        return net.online(x @ jax.random.normal(net.carry, (2, 2))).mean()
-
-    def check_features(**roles):
-        net = Net()
-        net.carry = jax.random.PRNGKey(0)
-        trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, **options, **roles)
-        trainer.check(trainer.abstract_state(net), X[: trainer.workers])
-
-    with pytest.warns(jd.ResultWarning, match="write frozen='carry'"):
-        check_features()
-    check_features(frozen="carry")

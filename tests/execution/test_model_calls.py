@@ -29,8 +29,7 @@ def with_key():
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("options", [{}, {"accumulate": 2}, {"average_mutable": True}])
-@pytest.mark.filterwarnings("ignore:.*all microbatches")
+@pytest.mark.parametrize("options", [{}, {"average_mutable": True}])
 def test_each_worker_carries_a_key_of_its_own(options):
     mesh = default_mesh(W, jax.devices()[:1])
     trainer = jd.execute(
@@ -257,16 +256,6 @@ def test_constants_of_a_module_keep_their_bits(options):
     model = trainer.readout(trainer.step(trainer.init(Masked()), x)[0])
     np.testing.assert_array_equal([model.plain, model.variable[...]], [table, table])
     assert model.sum == 3
-
-
-def test_a_write_to_a_trained_weight_is_named():
-    def loss(model, x, key):
-        model.bias[...] = model.bias[...] / 2
-        return model.bias.sum(), {}
-
-    trainer = jd.execute(SGD, loss, workers=W)
-    with pytest.warns(UserWarning, match="the loss writes to the weight 'bias'"):
-        trainer.check(trainer.abstract_state(nnx.Linear(1, 1, rngs=nnx.Rngs(0))), X)
 
 
 @pytest.mark.medium

@@ -222,7 +222,7 @@ def test_annotations_shard_a_module(how):
     assert jax.tree.leaves(kernel)[0].sharding.spec == PartitionSpec(None, "fsdp")
 
 
-def test_a_loss_that_draws_without_its_key_is_named():
+def test_a_loss_that_draws_without_its_key_is_rejected():
     """As the usual cure for a module that was split by hand: one mask for ever."""
     net = Net(nnx.Rngs(0), dropout=0.5)
     net.norm.use_running_average = True
@@ -232,7 +232,9 @@ def test_a_loss_that_draws_without_its_key_is_named():
         return loss(nnx.merge(graph, params, others, copy=True), x, key)
 
     trainer = jd.execute(METHODS["all_reduce"], by_hand, workers=W)
-    with pytest.warns(UserWarning, match=re.escape("by_hand draws random numbers without its key")):
+    with pytest.raises(
+        jd.Refused, match=re.escape("by_hand draws random numbers for its examples")
+    ):
         trainer.step(trainer.init(params), X[0])
 
 

@@ -1,5 +1,7 @@
 """Losses of published programs: noise schedules in mixed precision, carried keys, and a neural ODE."""
 
+from functools import partial
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -63,10 +65,7 @@ def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dty
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize(
-    "options", [{}, {"accumulate": 2, "mesh": mesh_of(1)}, {"compute_dtype": jnp.bfloat16}]
-)
-@pytest.mark.filterwarnings("ignore:.*all microbatches")
+@pytest.mark.parametrize("options", [{}, {"mesh": mesh_of(1)}, {"compute_dtype": jnp.bfloat16}])
 def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
     def draw(rng, _):
         later, now = jax.random.split(rng)
@@ -90,27 +89,6 @@ def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
     np.testing.assert_array_equal(trainer.evaluated_at(state)["counts"], [[2, 5]] * 2)
 
 
-def test_a_legacy_key_is_named_if_all_workers_draw_the_same_from_it():
-    def check(rng, mixed=lambda rng, key: rng, workers=2, **options):
-        def loss(model, x, key):
-            later, now = jax.random.split(mixed(model["rng"], key))
-            _, noise = jax.lax.scan(
-                lambda _, key: (None, jax.random.normal(key)), None, jax.random.split(now)
-            )
-            return model["w"] * noise.sum() * jax.random.normal(key), {"rng": later}
-
-        trainer = jd.execute(SGD, loss, workers=workers, mutable="rng", **options)
-        trainer.check(trainer.abstract_state({"w": 1.0, "rng": rng}), X[:workers])
-
-    with pytest.warns(UserWarning, match="draws from 'rng'.* all workers draw the same"):
-        check(jax.random.PRNGKey(0))
-    check(jax.random.key(0))
-    for rng in jax.random.key(0), jax.random.PRNGKey(0):
-        with pytest.warns(UserWarning, match="all microbatches of a step draw the same"):
-            check(rng, accumulate=2, workers=1)
-    check(jax.random.PRNGKey(0), lambda rng, key: jax.random.fold_in(rng, jax.random.bits(key)))
-
-
 @pytest.mark.parametrize("read", [jnp.sum, jax.jit(jnp.sum)], ids=["directly", "under jit"])
 def test_a_carried_legacy_key_that_is_also_read_as_numbers_keeps_its_bits(read):
     def loss(model, x, key):
@@ -119,8 +97,7 @@ def test_a_carried_legacy_key_that_is_also_read_as_numbers_keeps_its_bits(read):
         return model["w"] * jax.random.normal(now), {"rng": later, "total": total}
 
     trainer = jd.execute(SGD, loss, workers=2, mutable="rng", metrics="workers")
-    with pytest.warns(UserWarning, match="all workers draw the same"):
-        _, metrics = trainer.step(trainer.init({"w": 1.0, "rng": jax.random.PRNGKey(3)}), X)
+    _, metrics = trainer.step(trainer.init({"w": 1.0, "rng": jax.random.PRNGKey(3)}), X)
     np.testing.assert_array_equal(metrics["workers"]["total"], [3, 3])
 
 
@@ -176,10 +153,11 @@ def test_a_teacher_computes_in_the_compute_dtype_and_is_stored_exactly():
     assert float(model["teacher"]) == pytest.approx(2 - 0.999**3)
 
 
-def test_a_step_number_with_a_default_is_named_and_a_step_size_is_not():
-    with pytest.warns(UserWarning, match="step=0, which keeps this value"):
+def test_a_step_number_with_a_default_is_rejected_and_a_step_size_is_not():
+    with pytest.raises(jd.Refused, match="step=0, which would keep this value"):
         jd.execute(SGD, lambda w, x, key, step=0: (w, {}), workers=2)
     jd.execute(SGD, lambda w, x, key, step=0.1: (w, {}), workers=2)
+    jd.execute(SGD, partial(lambda w, x, key, step=0: (w, {}), step=0), workers=2)
 
 
 @pytest.mark.medium

@@ -58,7 +58,11 @@ def with_params(algorithm: Algorithm, state: State, params: Params) -> State:
 
     # The step stays outside of the loop, whose results `jax.vmap` may batch.
     state = when(state.step == 0, reinitialize, state)._replace(step=state.step)
+    return move_to_params(algorithm, state, params)
 
+
+def move_to_params(algorithm: Algorithm, state: State, params: Params) -> State:
+    """`with_params` for parameters in their stored dtypes, which never replaces the initial model."""
     new = _move_global_model(algorithm, state, params)
     new = _move_params(algorithm, new, params)
     new = _correct_ema(algorithm, state, new)

@@ -19,8 +19,9 @@ from jaxdist.adapter.split_model import (
     split,
 )
 from jaxdist.algorithms import resize_rules
-from jaxdist.algorithms.base import Algorithm, BytesOfModel, OuterStep, State
+from jaxdist.algorithms.base import Algorithm, BytesOfModel, MeanUpdate, OuterStep, State
 from jaxdist.algorithms.features import aggregates, lags
+from jaxdist.algorithms.features.changed_params import holds_params, move_to_params
 from jaxdist.algorithms.features.loss_scale import get_loss_scale, with_loss_scale
 from jaxdist.algorithms.features.partition import (
     LocalEntries,
@@ -44,7 +45,8 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
     """Keeps the frozen and the mutable arrays of a model next to the state of an algorithm.
 
     Its `init` takes the model. Where that is a pytree of trained arrays, states are those of the algorithm
-    itself. `compose` reads models from its state.
+    itself. `compose` reads models from its state. Its `update` also takes the functions `write` and
+    `project`, which change the trained arrays before and after that of the algorithm.
     """
 
     def select_params(model: Params) -> Params:
@@ -75,15 +77,54 @@ def with_untrained(algorithm: Algorithm, untrained: Untrained) -> Algorithm:
     if state_types and (untrained.mutable or untrained.frozen):
         state_types = SharedEntries, LocalEntries
 
+    changing = algorithm._replace(update=_make_changing_update(algorithm, untrained))
     lifted = lift_algorithm(
-        algorithm, inner_state, after_step=with_inner_state, after_resize=_resize
+        changing, inner_state, after_step=with_inner_state, after_resize=_resize
     )
     return lifted._replace(
         init=lambda params: _init_with_fitting_view(start, split(params, untrained), algorithm),
         bytes_per_step=BytesOfModel(prepare_bytes) if algorithm.bytes_per_step else None,
         rooms=state_types,
+        features=algorithm.features._replace(rebuild=None),
         outer_step=algorithm.outer_step.lifted(_lift_outer_step) if algorithm.outer_step else None,
     )
+
+
+def _make_changing_update(algorithm: Algorithm, untrained: Untrained) -> Callable[..., State]:
+    """The `update` of an algorithm with the arguments `write` and `project`."""
+    mean_update = algorithm.update if isinstance(algorithm.update, MeanUpdate) else None
+    step = mean_update.step if mean_update else algorithm.update
+    without_rounds = algorithm._replace(synchronization=None)
+    if untrained.personal:  # Its global model and its EMA lack the personal arrays.
+        without_ema = algorithm.features._replace(decay=None)
+        without_rounds = without_rounds._replace(features=without_ema)
+        algorithm = without_rounds
+
+    def update(
+        grads: Params,
+        state: State,
+        *,
+        write: Callable[[Params], Params] | None = None,
+        project: Callable[[Params], Params] | None = None,
+        **extra_args: Any,
+    ) -> State:
+        if write is not None:  # It is local progress, because sites have to keep one global model.
+            state = _change_params(without_rounds, state, write)
+        state = step(grads, state, **extra_args)
+        if project is not None:
+            state = _change_params(algorithm, state, project)
+        return state
+
+    return mean_update._replace(step=update) if mean_update else update
+
+
+def _change_params(algorithm: Algorithm, state: State, change: Callable[[Params], Params]) -> State:
+    if not holds_params(algorithm, state):
+        raise Refused(
+            f"the model changes its own weights, by a write or a constraint, but {algorithm.name} computes "
+            "them from its state: expected an algorithm that stores them, such as jd.all_reduce or jd.diloco"
+        )
+    return move_to_params(algorithm, state, change(algorithm.gradient_at(state)))
 
 
 def _add_untrained(state: State, model: SplitModel, *, average: bool, has_ema: bool) -> State:

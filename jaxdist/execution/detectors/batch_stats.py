@@ -43,7 +43,8 @@ def find_dropped_statistics(step: TracedStep) -> Iterator[Finding]:
             f'would use those of the start; write mutable=["{STATISTICS}"], and return the updates in aux '
             "under this name; if the model nests them, use their whole path for both "
             "(docs/training/models.md). "
-            f'If nothing reads them, as in a discriminator, keep them in the model with frozen="{STATISTICS}"'
+            f'If nothing reads them, keep them in the model with frozen="{STATISTICS}"',
+            refusal="model_state",
         )
 
 

@@ -11,12 +11,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from jaxdist.adapter.leaves import format_path, is_instance, list_leaves, to_name
+from jaxdist.adapter.leaves import format_path, is_instance
 from jaxdist.adapter.linen_collections import STATISTICS, WEIGHTS
 from jaxdist.adapter.module_attributes import find_modules, list_attributes
-from jaxdist.adapter.split_model import Layout
+from jaxdist.adapter.split_model import Layout, list_entries
 from jaxdist.adapter.structure import Flat, Role, flatten
 from jaxdist.execution.detectors.findings import Finding, TracedStep
+from jaxdist.execution.detectors.written_statistics import list_needed_shapes, watch_statistics
 from jaxdist.execution.loss.loss_trace import Notes
 from jaxdist.execution.loss.state_updates import by_path, is_update
 from jaxdist.jaxprs.editing import remove_dead_code
@@ -29,7 +30,34 @@ ADAPTERS = re.compile("lora|adapter")
 
 def find_lost_updates(step: TracedStep) -> list[Finding]:
     """The first such array or attribute."""
-    return [Finding(message) for message in step.trace.notes.lost_updates[:1]]
+    messages = [*_describe_writes(step), *step.trace.notes.lost_updates]
+    return [Finding(message, refusal="model_state") for message in messages[:1]]
+
+
+def _describe_writes(step: TracedStep) -> Iterator[str]:
+    """Finds the writes to weights that the step does not apply; see `WeightChanges`."""
+    writes = step.spec.traced.changes.writes
+    if not writes:
+        return
+    layout = step.inputs.layout
+    model = step.weights.trained
+    if layout is not None:
+        model = layout.join(*step.weights, step.inputs.mutable)
+    entries = list_entries(model)
+    trained = {x.path: y.shape for x, y in entries if x.role in (Role.TRAINED, Role.PERSONAL)}
+
+    for entry, array in entries:
+        write = writes.get(entry.path)
+        if write is None or entry.role == Role.MUTABLE:
+            continue
+        # A frozen weight that is only normalized needs no write, because each call repeats that.
+        is_copy = any(trained.get(source) == array.shape for source in write.sources)
+        if write.reads_inputs or (entry.role == Role.FROZEN and is_copy):
+            path = format_path(entry.path)
+            yield (
+                f"the loss writes to the weight {path!r}, which is {entry.role.value}, {UNSEEN}; if the "
+                f"loss is to update it, write mutable={path!r}"
+            )
 
 
 def watch_loss(
@@ -44,16 +72,17 @@ def watch_loss(
             flat = flat._replace(entries=layout.entries)
         modules = find_modules(model)  # Equinox forbids reading a state once the loss has used it.
         before = list_attributes(modules)
-        with _watch_flax(notes) as (written, collections):
+        with _watch_linen() as collections, watch_statistics() as statistics:
             result = loss_fn(model, *args, **options)
 
         call = functools.partial(loss_fn, **options)
         aux = _get_aux(result)
         after = list_attributes(modules)
-        notes.lost_updates += _describe_arrays(flat, written, collections)
+        notes.statistics += list_needed_shapes(statistics, call, flat, args)
+        notes.lost_updates += _describe_arrays(flat, collections, call, args)
         notes.lost_updates += _describe_returned_weights(flat, aux, call, args)
         notes.lost_updates += _describe_returned_module_state(flat, model, layout, aux)
-        notes.lost_updates += _describe_attributes(before, after, model, call, args)
+        notes.lost_updates += _describe_attributes(before, after, flat, model, call, args)
         return result
 
     return loss
@@ -83,90 +112,58 @@ def _find_sources(function: Callable[..., Any], flat: Flat, args: Any) -> set[st
 
 
 @contextlib.contextmanager
-def _watch_flax(notes: Notes) -> Iterator[tuple[set[int], list[tuple[str, Any]]]]:
-    """Collects the ids of assigned NNX weights, and the arrays that Linen models get, with their collections.
-
-    The shapes of the running statistics that either library writes go into the notes.
-    """
-    written: set[int] = set()
+def _watch_linen() -> Iterator[list[tuple[str, Any]]]:
+    """Collects the arrays that Linen models get, with their collections."""
     collections: list[tuple[str, Any]] = []
-
-    def record_write(variable: Any, *_: Any, **__: Any) -> None:
-        written.add(id(variable))
-
-    def record_update(node: Any, *states: Any) -> None:
-        names = {to_name(leaf.path) for state in states for leaf in list_leaves(state)}
-        written.update(
-            id(x.box)
-            for x in flatten(node).leaves
-            if x.box is not None and to_name(x.path) in names
-        )
 
     def record_scope(scope: Any, variables: Any = None, *_: Any, **__: Any) -> None:
         for name in variables or ():
             collections.extend((name, x) for x in jax.tree.leaves(variables[name]))
 
-    def record_statistic(variable: Any, value: Any, **_: Any) -> None:
-        notes.statistics.extend(map(jnp.shape, jax.tree.leaves(value)))
-
-    def record_variable(scope: Any, collection: str, name: str, value: Any) -> None:
-        if collection == STATISTICS:
-            record_statistic(None, value)
-
-    with contextlib.ExitStack() as stack:
-        # A library that is not imported cannot be in use. Flax's own hooks for this are deprecated.
-        nnx = sys.modules.get("flax.nnx")
-        if nnx:
-            stack.enter_context(spy_on(nnx.Param, "set_value", record_write))
-            stack.enter_context(spy_on(nnx, "update", record_update))
-            stack.enter_context(spy_on(nnx.BatchStat, "set_value", record_statistic))
-        scope = sys.modules.get("flax.core.scope")
-        if scope:
-            stack.enter_context(spy_on(scope.Scope, "__init__", record_scope))
-            stack.enter_context(spy_on(scope.Scope, "put_variable", record_variable))
-        yield written, collections
+    scope = sys.modules.get("flax.core.scope")
+    with spy_on(scope.Scope, "__init__", record_scope) if scope else contextlib.nullcontext():
+        yield collections
 
 
 def _describe_arrays(
-    flat: Flat, written: set[int], collections: list[tuple[str, Any]]
+    flat: Flat, collections: list[tuple[str, Any]], loss_fn: Callable[..., Any], args: Any
 ) -> Iterator[str]:
     # If nothing is trained under "params", the other collections are trained on purpose, as with LoRA.
     has_weights = any(WEIGHTS in x.path and x.role != Role.FROZEN for x in flat.entries)
+    has_params = any(is_instance(x.box, "flax.nnx", "Param") for x in flat.leaves)
     kinds = {
         id(x): f"in the Linen collection {name!r}"
         for name, x in collections
         if has_weights and name != WEIGHTS and not ADAPTERS.search(name)
     }
 
+    @functools.cache
+    def list_read_paths() -> set[str]:
+        return _find_sources(lambda *x: jax.tree.leaves(loss_fn(*x))[0], flat, args) or set()
+
     for entry, leaf in zip(flat.entries, flat.leaves, strict=True):
         path = format_path(entry.path)
         is_plain = entry.module is None and leaf.box is None and leaf.owner is None
         is_sown = is_plain and entry.is_state and STATISTICS not in entry.path
-        if is_sown and entry.role == Role.FROZEN and not collections:
+        if is_sown and entry.role == Role.FROZEN and not collections and path in list_read_paths():
             yield (
                 f"{path!r} is not trained, because it looks like a value that Linen has sown, but the loss "
-                f"calls no Linen model; if it is a weight, move it under {WEIGHTS!r}"
+                f"reads it and calls no Linen model; if it is a weight, move it under {WEIGHTS!r}"
             )
-        if entry.role == Role.MUTABLE or entry.is_state:
-            continue
-
-        fix = f"if the loss is to update it, write mutable={path!r}"
-        # After `nnx.split`, `nnx.update` writes the whole state back, with the weights as they were.
-        if id(leaf.box) in written and all(x is not leaf.value for x in jax.tree.leaves(leaf.box)):
-            yield f"the loss writes to the weight {path!r}, which is {entry.role.value}, {UNSEEN}; {fix}"
-        if entry.role == Role.FROZEN:
+        if entry.role in (Role.MUTABLE, Role.FROZEN) or entry.is_state:
             continue
 
         kind = None if WEIGHTS in entry.path else kinds.get(id(leaf.value))
         as_weight = f"keep it under {WEIGHTS!r}, and take it from there in the loss"
         is_variable = is_instance(leaf.box, "flax.nnx", "Variable")
-        if is_variable and not is_instance(leaf.box, "flax.nnx", "Param"):
+        if has_params and is_variable and not is_instance(leaf.box, "flax.nnx", "Param"):
             kind = f"a {type(leaf.box).__name__} and not an nnx.Param"
             as_weight = "make it one"
         if kind:
             yield (
-                f"{path!r} is trained, although it is {kind}; if it is a weight, {as_weight}; {fix}, and if "
-                f"it is constant, frozen={path!r}"
+                f"{path!r} would be trained, although it is {kind}; if it is constant, write "
+                f"frozen={path!r}; if the loss is to update it, mutable={path!r}; and if it is a weight, "
+                f"{as_weight}"
             )
 
 
@@ -230,21 +227,44 @@ def _describe_returned_module_state(
 def _describe_attributes(
     before: Mapping[str, Any],
     after: Mapping[str, Any],
+    original: Flat,
     model: Any,
     loss_fn: Callable[..., Any],
     args: Any,
 ) -> Iterator[str]:
     changed = {path for path, value in after.items() if before.get(path, value) != value}
     added = {path for path, value in after.items() if value is None and path not in before}
+    if changed and _is_settled(loss_fn, original, flatten(model), args):
+        changed = set()
     if added:
         # An array that the next step would only overwrite, such as an attention map, is no state.
-        flat = flatten(model)
-        sources = _find_sources(loss_fn, flat, args)
+        sources = _find_sources(loss_fn, flatten(model), args)
         if sources is not None:
-            added -= {format_path(leaf.path) for leaf in flat.leaves if leaf.box is None} - sources
+            added &= sources
 
     for path in sorted(changed | added):
         yield (
             f"the loss sets {path!r} of its module, which was not an array at the start, {UNSEEN}; "
             "create it in __init__, as in nnx.Variable(jnp.zeros(shape))"
         )
+
+
+def _is_settled(loss_fn: Callable[..., Any], original: Flat, changed: Flat, args: Any) -> bool:
+    """Whether a second call of a loss would compute the same as the first, and set the same numbers."""
+
+    def trace(flat: Flat) -> tuple[str, dict[str, Any]]:
+        attributes = {}
+
+        def call(arrays: list[Any], args: Any) -> Any:
+            model = flat.structure.merge(arrays)
+            modules = find_modules(model)
+            result = loss_fn(model, *args)
+            attributes.update(list_attributes(modules))
+            return result
+
+        return str(jax.make_jaxpr(call)([leaf.value for leaf in flat.leaves], args)), attributes
+
+    try:
+        return trace(original) == trace(changed)
+    except Exception:  # A loss may fail in any way for a module that it has changed.
+        return False

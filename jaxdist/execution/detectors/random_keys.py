@@ -1,71 +1,93 @@
-"""Finds a loss that draws the same random numbers in every step, worker or microbatch."""
+"""Finds a loss that draws the same random numbers for other examples, in every step, worker or microbatch."""
 
-from collections.abc import Iterator
-
-import jax
-import jax.numpy as jnp
+from collections.abc import Collection, Iterator, Sequence
+from itertools import compress
 
 from jaxdist.adapter.leaves import format_path
 from jaxdist.execution.detectors.findings import Finding, TracedStep
-from jaxdist.execution.loss.legacy_keys import find_drawn_sources, legacy_keys
+from jaxdist.execution.loss.batch_axes import resize_shapes, select_examples
+from jaxdist.execution.loss.carried_keys import locate_advanced_keys, locate_keys
+from jaxdist.execution.loss.legacy_keys import legacy_keys
+from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.jaxprs.questions import draws_numbers
-from jaxdist.jaxprs.traversal import Sources, find_read_variables
-from jaxdist.utils.keys import is_key, may_be_raw_key
+from jaxdist.jaxprs.table import DRAWS, get_primitive_name
+from jaxdist.jaxprs.traversal import propagate
+from jaxdist.utils.keys import is_key
 
-FIX = (
-    "draw from the key that the loss is given; for fixed numbers, such as random features, write "
-    "frozen={!r}"
-)
+REFUSAL = "fixed_key"
 
 
 def find_repeated_numbers(step: TracedStep) -> Iterator[Finding]:
-    """Follows the keys that the loss draws from."""
+    """Follows the keys that the loss draws from. Fixed numbers, such as a projection, pass."""
     program = step.trace.program
-    layout = step.inputs.layout
     if not draws_numbers(program):
         return
-    if _has_constant_key(step):
+    if _draws_for_examples(step, fixed=()):
         yield Finding(
-            f"{step.trace.name} draws random numbers without its key: every worker draws the same at every "
-            'step, and dropout has one mask forever; write model.apply(params, x, rngs={"dropout": key}), '
-            "or give the module of Flax NNX itself to trainer.init"
+            f"{step.trace.name} draws random numbers for its examples without its key, so they are the same "
+            'in every step, and dropout has one mask forever; write model.apply(params, x, rngs={"dropout": '
+            "key}), or give trainer.init the module of Flax NNX itself, or the state of a Keras model",
+            refusal=REFUSAL,
         )
-    if layout is None:
         return
 
-    # The step makes a legacy key differ between workers only if that is certainly wanted.
-    is_folded = legacy_keys(program, step.weights, step.inputs)
-    shared = [format_path(layout.entries[i].path) for i in is_folded if not is_folded[i]]
-    if shared and (step.spec.workers > 1 or step.spec.first):
-        yield Finding(
-            f"the loss draws from {shared[0]!r}, a key of uint32 as from jax.random.PRNGKey, so all workers "
-            "draw the same numbers; begin with jax.random.key(seed), which each worker folds with its "
-            f"index, or {FIX.format(shared[0])}"
-        )
+    layout = step.inputs.layout
+    positions = locate_keys(step.weights, step.inputs)
+    if layout is None or not positions:
+        return
 
-    arguments: list[Sources] = [None] * len(jax.tree.leaves((step.weights, step.inputs.batch)))
-    for i, x in layout.mutable.arrays(step.inputs.mutable).items():
-        arguments.append(frozenset([i]) if is_key(x) or may_be_raw_key(x) else frozenset())
-    arguments += [None] * (len(program.in_avals) - len(arguments))
-    carried = find_drawn_sources(program, arguments)
-    if carried and step.spec.execution.accumulate > 1:
-        path = format_path(layout.entries[min(carried)].path)
-        yield Finding(
-            f"the loss draws from {path!r}, so with accumulate all microbatches of a step draw the same "
-            f"numbers; {FIX.format(path)}"
-        )
+    advanced = locate_advanced_keys(program, step.trace.result, positions)
+    is_flipped = legacy_keys(program, step.weights, step.inputs)
+    has_workers = step.spec.workers > 1 or step.spec.first > 0
+    for i, position in positions.items():
+        path = format_path(layout.entries[i].path)
+        is_typed = is_key(program.in_avals[position])
+        is_fixed = i not in advanced and step.spec.untrained.after_update is None
+        is_shared = has_workers and not (is_typed or is_flipped.get(i))
+        if is_fixed and is_typed and _list_draws(program, [position]) != _list_draws(program, ()):
+            yield Finding(
+                f"the loss draws from {path!r} and never advances it. Each worker folds a mutable key with "
+                "its index, so the readout would draw other numbers than the training; for fixed numbers, "
+                f"such as random features, write frozen={path!r}, and else draw from the key of the loss",
+                refusal=REFUSAL,
+            )
+
+        is_repeated = is_fixed or is_shared or step.spec.execution.accumulate > 1
+        if is_repeated and _draws_for_examples(step, fixed=[position]):
+            parts = "steps" if is_fixed else "parts of a batch"
+            yield Finding(
+                f"the loss draws random numbers for its examples from {path!r}, so they are the same in all "
+                f"{parts}; draw from the key that the loss is given",
+                refusal=REFUSAL,
+            )
 
 
-def _has_constant_key(step: TracedStep) -> bool:
-    program = step.trace.program
-    *others, key = program.jaxpr.invars
-    has_key = key in find_read_variables(program) or any(is_key(x.aval) for x in others)
-    # Keras and JAX's legacy keys store the state of a random generator as uint32.
-    if has_key or any(x.dtype == jnp.uint32 for x in jax.tree.leaves(step.inputs.mutable)):
+def _draws_for_examples(step: TracedStep, *, fixed: Collection[int]) -> bool:
+    """Whether the loss draws more from constants and the `fixed` arguments if it gets more examples."""
+    draws = _list_draws(step.trace.program, fixed)
+    if not draws:
         return False
+    axes, _ = select_examples(step.spec.execution.batch_axes, step.inputs.batch)
+    larger = step.try_trace(step.spec, resize_shapes(step.inputs.batch, axes, times=2))
+    return larger is not None and _list_draws(larger.program, fixed) != draws
 
-    # The loss may make its own keys from the step, or from seeds in the batch or in its state.
-    # A frozen seed gives the same numbers on purpose, as for random features.
-    sources = [frozenset[int]()] * len(jax.tree.leaves(step.weights.trained))
-    sources += [frozenset([0])] * (len(program.in_avals) - len(sources))
-    return not find_drawn_sources(program, sources)
+
+def _list_draws(program: ClosedJaxpr, fixed: Collection[int]) -> list[tuple[int, ...]]:
+    """The shapes of the numbers and keys that a loss draws from constants and the `fixed` arguments."""
+    is_loss = [i == 0 for i in range(len(program.out_avals))]
+    loss, is_read = remove_dead_code(program, is_loss)
+    numbers = []
+    keys = []
+
+    def follow(equation: JaxprEqn, is_varying: Sequence[bool]) -> bool:
+        name = get_primitive_name(equation)
+        if name in DRAWS and not is_varying[0]:
+            numbers.append(get_array_type(equation.outvars[0]).shape)
+        if name == "random_split" and not is_varying[0]:
+            keys.append(get_array_type(equation.outvars[0]).shape)
+        return any(is_varying)
+
+    arguments = [i not in fixed for i in range(len(program.in_avals))]
+    propagate(loss, compress(arguments, is_read), follow, empty=False, join=any)
+    return [*numbers, *keys] if numbers else []

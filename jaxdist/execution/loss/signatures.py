@@ -8,11 +8,11 @@ from typing import Any
 
 import jax
 
+from jaxdist.errors import Refused
 from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.metrics import Rows
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import check_function
-from jaxdist.utils.result_warnings import warn
 
 
 def call_loss(
@@ -66,6 +66,7 @@ def check_loss_signature(loss_fn: Any, *, of: str = "") -> None:
         inspect.signature(loss_fn).bind("params", "batch", *arguments, **keywords)
     except (TypeError, ValueError):
         check_function("loss_fn", loss_fn, "params", "batch", "key", of=of)
+    _check_default_step(loss_fn)
 
 
 def takes_step(loss_fn: Any) -> bool:
@@ -83,16 +84,16 @@ def bind_step(after_update: Any, step: Any) -> Any:
     return partial(after_update, step=step) if "step" in names else after_update
 
 
-def warn_of_default(loss_fn: Any) -> None:
-    """Warns of a parameter `step` whose default looks like a step number, and not like a step size."""
+def _check_default_step(loss_fn: Any) -> None:
+    """Rejects a parameter `step` whose default looks like a step number, and not like a step size."""
     if isinstance(loss_fn, partial) and "step" in loss_fn.keywords:
         return
     for x in _list_further_parameters(loss_fn, after=2):
         if x.name == "step" and (x.default is None or isinstance(x.default, int)):
-            warn(
-                f"the loss has the parameter step={x.default}, which keeps this value in every step; remove "
-                "the default to get the number of steps taken so far, or rename the parameter",
-                stacklevel=4,
+            raise Refused(
+                f"the loss has the parameter step={x.default}, which would keep this value in every step; "
+                "remove the default to get the number of steps taken so far, or keep the value with "
+                f"functools.partial(loss_fn, step={x.default})"
             )
 
 

@@ -11,7 +11,6 @@ from jaxdist.adapter.leaves import Leaf, format_path, is_instance, is_module, li
 from jaxdist.adapter.split_model import Layout
 from jaxdist.errors import Refused
 from jaxdist.utils.keys import is_key
-from jaxdist.utils.result_warnings import warn
 
 
 def by_path(aux: Mapping[Any, Any]) -> dict[str, Any]:
@@ -95,10 +94,10 @@ def collect_updates(
 
 
 def check_updated_array(function: str, path: str, old: jax.Array, new: Any) -> jax.Array:
-    """A new value of a mutable array, or the data of a new key; warns if the old dtype cannot hold it.
+    """A new value of a mutable array, or the data of a new key.
 
     Raises:
-      Refused: it has another shape, or only one of the two is a key.
+      Refused: it has another shape, the old dtype cannot hold it, or only one of the two is a key.
     """
     new = jnp.asarray(new)
     if new.shape != old.shape or is_key(new) != is_key(old):
@@ -114,10 +113,9 @@ def check_updated_array(function: str, path: str, old: jax.Array, new: Any) -> j
     # With 64-bit types enabled, a NumPy constant widens any result. A sum makes an unsigned counter signed.
     is_same_kind = wide.kind == old.dtype.kind or {wide.kind, old.dtype.kind} == {"i", "u"}
     if wide != old.dtype and not (is_same_kind and old.dtype.itemsize >= 4):
-        warn(
+        raise Refused(
             f"{function} updates {path!r} to {new.dtype}, but it began as {old.dtype}, to which every update "
-            f"is cut; begin with jnp.asarray(value, jnp.{wide}), or cast the update yourself",
-            stacklevel=2,
+            f"would be cut; begin with jnp.asarray(value, jnp.{wide}), or cast the update yourself"
         )
     return new
 

@@ -132,12 +132,15 @@ def test_the_regularizers_of_keras_are_part_of_the_loss(standard_promotion):
 
 
 @pytest.mark.interop
-def test_a_constraint_of_keras_gets_a_warning(standard_promotion):
+def test_a_task_applies_the_constraints_of_keras(standard_promotion):
     os.environ.setdefault("KERAS_BACKEND", "jax")
     keras = pytest.importorskip("keras")
-    dense = keras.layers.Dense(2, use_bias=False, kernel_constraint=keras.constraints.NonNeg())
-    with pytest.warns(jd.ResultWarning, match="the constraint of .*kernel is ignored"):
-        make_task(keras.Sequential([keras.layers.GlobalAveragePooling2D(), dense]))
+    dense = keras.layers.Dense(2, use_bias=False, kernel_constraint=keras.constraints.UnitNorm())
+    task = make_task(keras.Sequential([keras.layers.GlobalAveragePooling2D(), dense]))
+    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), task.loss_fn, workers=2)
+    state, _ = trainer.step(trainer.init(task.init(jax.random.key(0))), task.stream.batch(0))
+    (kernel,) = trainer.readout(state)["params"]
+    np.testing.assert_allclose(np.linalg.norm(kernel, axis=0), 1, rtol=1e-6)
 
 
 @pytest.mark.parametrize("library", CASES)
@@ -185,13 +188,24 @@ def test_a_task_leaves_the_users_module_as_it_is():
     assert not module.norm.mean[...].any()
 
 
-def test_a_mode_that_keeps_its_default_gets_a_warning():
+@pytest.mark.medium
+@pytest.mark.parametrize("has_statistics", [False, True])
+@pytest.mark.parametrize("default", [False, True, None])
+def test_a_mode_with_a_default_is_set_too(default, has_statistics):
     class Model(nn.Module):
-        def __call__(self, x, training=False):
-            return x
+        @nn.compact
+        def __call__(self, x, training=default):
+            x = nn.BatchNorm(not training)(x) if has_statistics else x
+            return nn.Dense(2)(nn.Dropout(0.5)(x, not training).mean((1, 2)))
 
-    with pytest.warns(jd.ResultWarning, match="training=False of Model is the same in training"):
-        make_task(Model())
+    task = make_task(Model())
+    params = task.init(jax.random.key(0))
+    assert set(params) == ({"params", "batch_stats"} if has_statistics else {"Dense_0"})
+    with jax.numpy_rank_promotion("allow"):
+        predictions = [task.predict(params, EXAMPLES["image"][:count])[0] for count in (1, 32)]
+        losses = {float(task.loss_fn(params, EXAMPLES, jax.random.key(i))[0]) for i in range(2)}
+    np.testing.assert_allclose(*predictions, atol=1e-6)
+    assert len(losses) == 2
 
 
 @pytest.mark.parametrize("model", ["resnet", {"w": np.ones(3)}, lambda params, x: x])
