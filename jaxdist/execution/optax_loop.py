@@ -13,7 +13,7 @@ from jaxdist.adapter.roles import NOTHING
 from jaxdist.algorithms.asynchronous.parameter_server import ServerState
 from jaxdist.algorithms.base import UPDATE, Algorithm, State, check_real
 from jaxdist.algorithms.features.changed_params import holds_params, with_common_start, with_params
-from jaxdist.algorithms.features.compose import compose
+from jaxdist.algorithms.features.compose import compose, with_all_steps
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
 from jaxdist.execution.cache_guard import guard_compilation_cache
@@ -155,7 +155,7 @@ def as_optax(
         state = _mark_shared(state)
         if params is not None:
             state = with_params(algorithm, state, params)
-        return compose(algorithm, NOTHING).readout(state)
+        return with_all_steps(compose(algorithm, NOTHING)).readout(state)
 
     optimizer = Optimizer(_bind_axis(init, axis_name), _bind_axis(update, axis_name))
     optimizer.readout = _bind_axis(readout, axis_name)
