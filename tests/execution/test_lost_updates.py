@@ -1,5 +1,6 @@
 """State is not trained, and whatever a loss changes is applied exactly or rejected."""
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -86,7 +87,7 @@ LOST = {
         Codebook().apply,
         {},
     ),
-    "'kl/z/0' would be trained, although it is in the Linen": (
+    "'kl' would be trained, although it is in the Linen": (
         lambda: {"params": {"w": ONES}, "kl": {"z": (ONES,)}},
         lambda m: nn.Dropout(0.0, deterministic=True).apply(m, None),
         {},
@@ -166,15 +167,17 @@ def test_a_weight_that_looks_like_a_sown_value_is_rejected_if_the_loss_reads_it(
         trainer.check(trainer.abstract_state(model), X)
 
 
-def test_constants_of_linen_stay_as_they_are_once_they_are_frozen_as_the_error_advises():
+@pytest.mark.parametrize("wrap", [lambda loss: loss, jax.jit], ids=["plain", "jitted"])
+def test_constants_of_linen_stay_as_they_are_once_they_are_frozen_as_the_error_advises(wrap):
+    @wrap
     def loss(variables, x):
         return Codebook().apply(variables) or variables["codes"]["table"] @ variables["params"]["w"]
 
     model = {"params": {"w": ONES}, "codes": {"table": ONES}}
     trainer = trainer_of(loss)
-    with pytest.raises(jd.Refused, match="frozen='codes/table'.* allow='model_state'"):
+    with pytest.raises(jd.Refused, match="frozen='codes'.* allow='model_state'"):
         trainer.step(trainer.init(model), X)
-    trainer = trainer_of(loss, frozen="codes/table")
+    trainer = trainer_of(loss, frozen="codes")
     trained = trainer.readout(trainer.step(trainer.init(model), X)[0])
     np.testing.assert_array_equal(trained["codes"]["table"], ONES)
 

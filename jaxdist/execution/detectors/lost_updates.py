@@ -131,11 +131,12 @@ def _describe_arrays(
     # If nothing is trained under "params", the other collections are trained on purpose, as with LoRA.
     has_weights = any(WEIGHTS in x.path and x.role != Role.FROZEN for x in flat.entries)
     has_params = any(is_instance(x.box, "flax.nnx", "Param") for x in flat.leaves)
-    kinds = {
-        id(x): f"in the Linen collection {name!r}"
+    names = {
+        id(x): name
         for name, x in collections
         if has_weights and name != WEIGHTS and not ADAPTERS.search(name)
     }
+    collection_names = set(names.values())
 
     @functools.cache
     def list_read_paths() -> set[str]:
@@ -153,7 +154,13 @@ def _describe_arrays(
         if entry.role in (Role.MUTABLE, Role.FROZEN) or entry.is_state:
             continue
 
-        kind = None if WEIGHTS in entry.path else kinds.get(id(leaf.value))
+        # Inside `jax.jit` a collection has other arrays, so its name in the path counts too.
+        name = next((x for x in entry.path if x in collection_names), names.get(id(leaf.value)))
+        kind = None
+        if name is not None and WEIGHTS not in entry.path:
+            kind = f"in the Linen collection {name!r}"
+            if name in entry.path:
+                path = format_path(entry.path[: entry.path.index(name) + 1])
         as_weight = f"keep it under {WEIGHTS!r}, and take it from there in the loss"
         is_variable = is_instance(leaf.box, "flax.nnx", "Variable")
         if has_params and is_variable and not is_instance(leaf.box, "flax.nnx", "Param"):
