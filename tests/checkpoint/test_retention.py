@@ -119,7 +119,7 @@ def test_a_run_keeps_its_best_across_a_restart(tmp_path, made, metrics):
     if metrics == "damaged":  # so that step 8 would be no longer the best
         file.write_text(file.read_text().replace('"test/x": 1.0', '"test/x": 9.0'))
     with pytest.warns(jd.ResultWarning, match="changed after step 16: the code of the stream"):
-        jd.train(made, tmp_path / "run", log=lambda line: None)
+        jd.train(made, tmp_path / "run", resume="force", log=lambda line: None)
     written = [line["test/x"] for line in runs.lines(tmp_path / "run") if "test/x" in line]
     assert written[-2:] == [2.0, 6.0]
     assert metrics != "whole" or written == [*values.values()]

@@ -30,8 +30,10 @@ NOISE = jd.tasks.Task(
 )
 
 
-def train(folder, task=NOISE, lines=None, **options):
-    return joint_jobs.train(experiment(task, **{"steps_per_call": 1, **options}), folder, lines)
+def train(folder, task=NOISE, lines=None, resume="auto", **options):
+    return joint_jobs.train(
+        experiment(task, **{"steps_per_call": 1, **options}), folder, lines, resume
+    )
 
 
 def spent(folder):
@@ -80,8 +82,8 @@ def test_a_ledger_outlasts_a_run_and_more_steps_need_more_epsilon(tmp_path):
     with pytest.raises(jd.Refused, match="step 8: the privacy budget is spent"):
         train(run, privacy=counted(), steps=12)
     with pytest.raises(jd.Refused, match="counted in the ledger a.ledger"):
-        train(run, privacy=privacy(epsilon=3), steps=12)
-    train(run, privacy=counted(epsilon=3), steps=12)
+        train(run, privacy=privacy(epsilon=3), steps=12, resume="force")
+    train(run, privacy=counted(epsilon=3), steps=12, resume="force")
     assert 2.99 < spent(run)["epsilon"] <= 3 < spent(run)["ledger_epsilon"] < 5
 
 

@@ -206,7 +206,7 @@ def test_no_adapter_names_a_base_model_that_it_was_not_trained_on(
         made = jd.Experiment(
             algorithm=algorithm, task=task._replace(samples=None), steps=steps, workers=1
         )
-        last = jd.train(made, tmp_path / "run", log=lambda line: None).last
+        last = jd.train(made, tmp_path / "run", resume="force", log=lambda line: None).last
         with pytest.raises(jd.Refused, match=message):
             jd.models.save_adapter(tmp_path / "out", jd.load_model(tmp_path / "run"))
         return last["test/perplexity_before"]

@@ -54,7 +54,7 @@ def train(name, folder, steps, log=print):
     experiment = jd.Experiment(
         algorithm=jd.all_reduce(OPTIMIZER), task=task, steps=steps, workers=2, writers=()
     )
-    return jd.train(experiment, folder, log=log)
+    return jd.train(experiment, folder, resume="force", log=log)
 
 
 if __name__ == "__main__":

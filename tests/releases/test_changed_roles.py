@@ -82,7 +82,7 @@ def trained(folder, algorithm, steps, keep_newest=2, **roles):
         writers=(),
         keep=jd.checkpoint.Keep(newest=keep_newest),
     )
-    return jd.train(experiment, folder, log=str).model
+    return jd.train(experiment, folder, resume="force", log=str).model
 
 
 def assert_steps(model, **steps):

@@ -234,7 +234,9 @@ def test_a_resumed_run_loses_no_checkpoint_that_it_has_kept_on_purpose(change, b
         "other data": {"task": first.task._replace(evaluations={"valid": valid})},
         "other metric": {"keep": BEST._replace(best="test/loss")},
     }
-    outcome = jd.train(dataclasses.replace(first, steps=24, **fields[change]), tmp_path)
+    outcome = jd.train(
+        dataclasses.replace(first, steps=24, **fields[change]), tmp_path, resume="force"
+    )
     assert {6, 8} < set(jd.checkpoint.steps(tmp_path / "checkpoints"))
     assert outcome.best.step == best_step == jd.load_results(outcome)["best_step"][0]
     if change == "other data":
@@ -329,7 +331,8 @@ def test_early_stopping_compares_only_scores_of_the_present_evaluation(target, l
     valid = jd.tasks.evaluation.mean(measure, np.full(4, target, np.float32), better="lower")
     task = first.task._replace(evaluations={"valid": valid})
     for _ in range(2):
-        assert jd.train(dataclasses.replace(first, steps=24, task=task), tmp_path).step == last_step
+        longer = dataclasses.replace(first, steps=24, task=task)
+        assert jd.train(longer, tmp_path, resume="force").step == last_step
 
 
 @pytest.mark.slow

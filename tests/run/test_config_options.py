@@ -145,6 +145,9 @@ def experiment() -> jd.Experiment:
     record.write_text(
         json.dumps(json.loads(record.read_text()) | {"data": "0", "fingerprint": None})
     )
-    with pytest.warns(jd.ResultWarning, match="the first batch differs"):
-        assert main.main(words) == 0
-    assert "the first batch differs from the one that this run began" in capsys.readouterr().out
+    assert main.main(words) == 0  # Its steps give the recorded losses.
+    record.write_text(json.dumps(json.loads(record.read_text()) | {"fingerprint": None}))
+    metrics = tmp_path / "run" / "metrics.jsonl"
+    metrics.write_text(metrics.read_text().replace('"loss": ', '"loss": 1'))
+    assert main.main(words) == 2
+    assert "the first batch differs from the one that this run began" in capsys.readouterr().err

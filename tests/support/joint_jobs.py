@@ -60,11 +60,11 @@ def experiment(algorithm, *, steps, joint=None, events=(), loss_fn=loss, **more)
     )
 
 
-def train(experiment, folder, lines=None):
+def train(experiment, folder, lines=None, resume="auto"):
     """Trains an experiment in a folder; returns its parameters, or None if the test has stopped it."""
     lines = [] if lines is None else lines
     try:
-        return np.asarray(jd.train(experiment, folder, log=lines.append).params)
+        return np.asarray(jd.train(experiment, folder, resume=resume, log=lines.append).params)
     except Stopped:
         return None
 

@@ -52,9 +52,9 @@ def train(
     differ: there is no watchdog, since it would end the process of a notebook, and `jaxdist eval` shows the
     recorded evaluation, unless it gets a config (`--config FILE`).
 
-    A run resumes with other devices, gradient accumulation, saving or logging, and more `steps` extend it. A
-    finished run is rejected for an experiment that is seen to give another result. An unfinished one
-    continues with another loss or learning rate, with a `jd.ResultWarning`. See docs/reference/resuming.md.
+    A run resumes with other devices, gradient accumulation, saving or logging, and more `steps` extend it.
+    Whatever may change its result, such as another loss or learning rate, needs `resume="force"`. After an
+    upgrade, the first steps are repeated to find out. See docs/reference/resuming.md.
 
     With several processes, all call this function after `jd.processes.initialize()`.
 

@@ -11,7 +11,7 @@ from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.run.batch_loading import is_streaming
 from jaxdist.run.experiment import Experiment
-from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.handshake import fingerprint
 from jaxdist.storage.run_files import DOUBTS
 from jaxdist.storage.stored_run import StoredRun, list_entries
@@ -64,13 +64,12 @@ def has_unseen_data(experiment: Experiment) -> bool:
 
 
 def replay_batches(
-    experiment: Experiment, stored: StoredRun, *, is_finished: bool, is_exact: bool
+    experiment: Experiment, stored: StoredRun, *, is_finished: bool
 ) -> list[Difference]:
     """Compares the batches of an experiment with those on which a run was trained.
 
     Args:
       is_finished: whether no device waits, which leaves more time for the comparison.
-      is_exact: whether the same data would have the same bits.
     """
     stream = experiment.task.stream
     is_costly = getattr(stream, "not_resumable", "") or is_streaming(stream)
@@ -97,14 +96,11 @@ def replay_batches(
                 break
             cause = getattr(stream, "why_batches_may_differ", "")
             description = "; ".join(filter(None, [f"the training data of step {step + 1}", cause]))
-            return [Difference("batches", Kind.RESULT, description, Origin.UNRECORDED, is_exact)]
+            return [Difference("batches", Kind.RESULT, description)]
 
-    if step >= last_step:
+    if step >= last_step or not is_finished:
         return []
-    description = (
-        f"this finished run is kept, but its training data were compared only up to step {step:,} of "
-        f"{last_step:,}; if you have changed them, train in another folder"
-    )
+    description = f"the training data were compared only up to step {step:,} of {last_step:,}"
     return [Difference("later_batches", Kind.UNCOMPARED, description)]
 
 

@@ -1,4 +1,4 @@
-"""Lists the parts of a fingerprint that differ, and says how certain each difference is."""
+"""Lists the parts of a fingerprint that differ, and says which of them are only doubts."""
 
 import dataclasses
 import math
@@ -11,10 +11,9 @@ from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.config.config_file import Config
-from jaxdist.run.experiment import trainer_of
+from jaxdist.run.experiment import get_best_metric, trainer_of
 from jaxdist.run.identity import fingerprint, sketches, step_fingerprint
-from jaxdist.run.identity.changed_settings import Settings
-from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.fingerprint import (
     DEFAULT_REMAT,
     EARLY_STOPPING,
@@ -38,16 +37,13 @@ ARITHMETIC = "jax", "jaxlib", "numpy", "on"
 
 OTHER_REMAT = Difference("remat", Kind.EXECUTION, "activation checkpointing has changed")
 MORE_PATIENCE = Difference("patience", Kind.MONITORING, "early stopping has more patience")
-OTHER_METRICS = Difference(
-    "loss_metrics",
-    Kind.LOSS_METRICS,
-    "the loss reports other metrics now, which leaves the model as it is; the steps so far keep the "
-    "metrics that they have recorded",
-)
+OTHER_METRICS = Difference("loss_metrics", Kind.MONITORING, "the loss reports other metrics")
+# A fingerprint traces the loss and the algorithm apart, so it misses a fix of how a step combines them.
+OTHER_RELEASE = Difference("release", Kind.RESULT, "the version of jaxdist", is_certain=False)
 
 
 def compare_fingerprints(old: Fingerprint, new: Fingerprint, config: Config) -> list[Difference]:
-    """The parts that differ. Each is certain and of unrecorded origin, until more is known about it."""
+    """The parts that differ. `weigh_evidence` finds the doubts among them."""
     parts = differences("fingerprint", old, new)
     remarks = []
     if "data" not in parts and fingerprint.compare_files(old, new.get(FILES, {})) == "changed":
@@ -76,8 +72,9 @@ def compare_fingerprints(old: Fingerprint, new: Fingerprint, config: Config) -> 
     results = []
     for part in parts:
         description = fingerprint.describe_part(part, old, new)
-        kind = _classify_part(part, old, new, config)
-        results.append(Difference(part, kind, description, Origin.UNRECORDED))
+        is_of_evaluations = allows("fingerprint", part, UNFINISHED)
+        kind = classify_evaluations(config) if is_of_evaluations else Kind.RESULT
+        results.append(Difference(part, kind, description))
     return [*results, *remarks]
 
 
@@ -90,15 +87,10 @@ def _has_more_patience(old: Fingerprint, new: Fingerprint) -> bool:
     return (old_metric, old_delta) == (new_metric, new_delta) and new_patience > old_patience
 
 
-def _classify_part(part: str, old: Fingerprint, new: Fingerprint, config: Config) -> Kind:
-    if part == "stop":
-        return Kind.ADJUSTABLE
-    if not allows("fingerprint", part, UNFINISHED):
-        return Kind.RESULT
-
-    can_verify = coordinator.rank_and_size()[1] == 1 and config.experiment.joint is None
-    has_other_rows = EVALUATION_ROWS in old and old[EVALUATION_ROWS] != new.get(EVALUATION_ROWS)
-    return Kind.EVALUATION_BATCHES if can_verify and has_other_rows else Kind.EVALUATION
+def classify_evaluations(config: Config) -> Kind:
+    """The kind of a change of the evaluations."""
+    is_steered = config.stop is not None or get_best_metric(config.experiment) is not None
+    return Kind.STEERING if is_steered else Kind.EVALUATION
 
 
 def is_resharded(old: Fingerprint, new: Fingerprint) -> bool:
@@ -108,7 +100,7 @@ def is_resharded(old: Fingerprint, new: Fingerprint) -> bool:
 
 def is_upgraded(old: Fingerprint, new: Fingerprint) -> bool:
     """Whether two fingerprints were made with other versions or on other chips."""
-    return old.get("versions") != new.get("versions") or _has_other_chip(old, new)
+    return old.get("versions") != new.get("versions") or has_other_chip(old, new)
 
 
 def has_other_arithmetic(old: Fingerprint, new: Fingerprint) -> bool:
@@ -116,86 +108,79 @@ def has_other_arithmetic(old: Fingerprint, new: Fingerprint) -> bool:
     new_versions = new.get("versions", {})
     old_versions = old.get("versions", new_versions)
     has_other_versions = any(old_versions.get(x) != new_versions.get(x) for x in ARITHMETIC)
-    return has_other_versions or _has_other_chip(old, new)
+    return has_other_versions or has_other_chip(old, new)
 
 
-def _has_other_chip(old: Fingerprint, new: Fingerprint) -> bool:
+def has_other_chip(old: Fingerprint, new: Fingerprint) -> bool:
+    """Whether two fingerprints were made on different kinds of devices."""
     return "chip" in old and old["chip"] != new.get("chip")
 
 
 def weigh_evidence(
     part: Difference, old: Fingerprint, new: Fingerprint, *, is_same_code: bool
 ) -> Difference | None:
-    """Marks a part that rounding or an upgrade may explain as uncertain; None if it shows nothing at all.
+    """Makes a doubt of a part that rounding or an upgrade may explain; None if it shows nothing at all.
+
+    A few steps miss an edit of a late example or of a schedule. So what the fingerprints prove stays certain.
 
     Args:
       is_same_code: whether the code of the experiment is known to be that of the run.
     """
-    of_machine = part._replace(is_certain=False, origin=Origin.MACHINE)
+    doubt = part._replace(is_certain=False)
     distance = sketches.measure_distance(part.name, old, new)
     if distance is not None and distance <= sketches.ROUNDING:
-        return of_machine
+        return doubt
     if not is_upgraded(old, new) or part.name in (HYPERPARAMETERS, MORE_PATIENCE.name):
         return part
+    if part.is_harmless:
+        return None
+
+    if part.name == "stop" and EARLY_STOPPING in old:
+        return None if old[EARLY_STOPPING] == new.get(EARLY_STOPPING) else part
+    if part.name == "stop" and is_same_code:
+        return None
+    if part.name == "step" and not is_same_code and _has_replaced_numbers(old, new):
+        return part
+    if allows("fingerprint", part.name, UPGRADED):
+        return doubt
+
+    # The remaining parts are data, which the same libraries compute alike.
     if part.name == "data" and fingerprint.compare_files(old, new.get(FILES, {})) == "changed":
         return part
-    if part.name in (OTHER_REMAT.name, OTHER_METRICS.name):
-        return None
-
-    # Another version may hold the same data set in more or fewer closures.
-    if part.name == "evaluation_sizes" and _collect_sizes(old) == _collect_sizes(new):
-        return None
-
-    # Two versions may trace to different equations, so the constants of a step are the better evidence.
-    if part.name == "step" and not is_same_code and old.get("constants") != new.get("constants"):
-        old_numbers = set(old.get("numbers", ()))
-        new_numbers = set(new.get("numbers", ()))
-        is_replaced = bool(old_numbers - new_numbers and new_numbers - old_numbers)
-        return part._replace(is_certain=is_replaced)
-
-    has_old_format = old.get("versions", {}).get("format") != digests.FORMAT
-    if has_old_format and part.origin is not Origin.DECLARED:
-        return None
+    if old.get("versions", {}).get("format") != digests.FORMAT:
+        return doubt
     if distance is not None:
-        return of_machine if distance <= sketches.ROUNDING_OF_CHIPS else part
-
-    old_jax = old.get("versions", {}).get("jax")
-    new_jax = new.get("versions", {}).get("jax")
-    if part.name == "step" and old_jax and old_jax != new_jax:
-        description = f"the training step, as JAX {new_jax} traces it and JAX {old_jax} did"
-        of_machine = of_machine._replace(description=description)
-
-    is_of_code = allows("fingerprint", part.name, UPGRADED)
-    if part.origin is not Origin.DECLARED:
-        return of_machine if is_of_code else part._replace(is_certain=False)
-    # Arrays that differ after an edit have no other excuse if the same libraries have computed them.
-    has_excuse = is_of_code or has_old_format or has_other_arithmetic(old, new)
-    return part._replace(is_certain=not has_excuse)
+        return doubt if distance <= sketches.ROUNDING_OF_CHIPS else part
+    return doubt if has_other_arithmetic(old, new) else part
 
 
-def _collect_sizes(parts: Fingerprint) -> dict[str, set[int]]:
-    return {name: set(sizes) for name, sizes in parts.get("evaluation_sizes", {}).items()}
+def _has_replaced_numbers(old: Fingerprint, new: Fingerprint) -> bool:
+    old_numbers = set(old.get("numbers", ()))
+    new_numbers = set(new.get("numbers", ()))
+    return bool(old_numbers - new_numbers and new_numbers - old_numbers)
+
+
+def has_other_evaluation_batches(old: Fingerprint, new: Fingerprint) -> bool:
+    """Whether the size of the batches alone may explain why the evaluations have other digests."""
+    return EVALUATION_ROWS in old and old[EVALUATION_ROWS] != new.get(EVALUATION_ROWS)
 
 
 def list_blind_spots(
-    old: Fingerprint, new: Fingerprint, settings: Settings, *, is_swept: bool
+    old: Fingerprint, new: Fingerprint, edits: Sequence[str], *, is_same_code: bool
 ) -> list[Difference]:
-    """What the fingerprints cannot compare, where that could hide an edit."""
-    edits = settings.edits
-    if not old:
-        descriptions = [f"the results so far may be those of other code: {x}" for x in edits[:1]]
-        return [Difference("modules", Kind.RESULT, x, is_certain=False) for x in descriptions]
+    """The doubts about what the fingerprints cannot compare."""
+    descriptions = {}
+    if not old and edits:
+        descriptions["modules"] = edits[0]
+    if old and not is_same_code and not ("step" in old and "step" in new):
+        descriptions["untraced"] = "the training step, which has no fingerprint"
+    if old and not is_same_code and is_resharded(old, new):
+        descriptions["resharded"] = "the initial parameters, which are sharded differently"
 
-    spots = []
-    if edits and not ("step" in old and "step" in new):
-        spots.append(Difference("untraced", Kind.RESULT, "the training step cannot be compared"))
-    if is_resharded(old, new) and not is_upgraded(old, new):
-        description = (
-            "the initial parameters cannot be compared, because they are sharded differently now; the run "
-            "keeps the weights of its checkpoint, also the frozen ones"
-        )
-        kind = Kind.RESULT if edits or is_swept else Kind.EXECUTION
-        spots.append(Difference("resharded", kind, description, is_certain=kind is Kind.EXECUTION))
+    spots = [Difference(name, Kind.RESULT, x, is_certain=False) for name, x in descriptions.items()]
+    # Without a fingerprint, other initial parameters would pass for another step.
+    if old and old.get("versions", {}).get("jaxdist") != new.get("versions", {}).get("jaxdist"):
+        spots.append(OTHER_RELEASE)
     return spots
 
 
@@ -253,10 +238,8 @@ def measure_accumulation(fields: Sequence[Difference], checked: Checked) -> Find
 
 
 def classify_accumulation(field: Difference, finding: Finding | None) -> Difference:
-    """Makes another number of microbatches adjustable if it affects the result of this loss."""
+    """Makes another number of microbatches a change of the result, if it is one for this loss."""
     if field.name != ACCUMULATE or finding is None:
         return field
     description = f"{field.description}, and {finding.microbatch_effect}"
-    return field._replace(
-        kind=Kind.ADJUSTABLE, description=description, is_certain=finding.is_certain
-    )
+    return field._replace(kind=Kind.RESULT, description=description, is_certain=finding.is_certain)

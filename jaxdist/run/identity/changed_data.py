@@ -10,7 +10,7 @@ from jaxdist.run.identity import handshake, sketches
 from jaxdist.run.identity.batch_digests import has_unseen_data
 from jaxdist.run.identity.changed_computation import has_other_arithmetic
 from jaxdist.run.identity.changed_settings import Settings
-from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.fingerprint import (
     ALL_EXAMPLES,
     BATCH_PARTS,
@@ -21,8 +21,16 @@ from jaxdist.run.identity.fingerprint import (
     compare_files,
 )
 from jaxdist.run.record import provenance
+from jaxdist.storage import retries
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.result_warnings import ignore_warnings
+
+UNSEEDED_STREAM = Difference(
+    "unseeded",
+    Kind.UNCOMPARED,
+    "the stream has no seed, so its batches are fresh ones, and its data cannot be compared with those of "
+    "the run",
+)
 
 
 def judge_first_batch(
@@ -42,13 +50,7 @@ def judge_first_batch(
     new_size = new.get(BATCH_SIZE)
     old_size = old.get(BATCH_SIZE, new_size)
     if old_size == new_size and has_unseen_data(config.experiment) and _is_unseeded(stream):
-        description = (
-            "the stream has no seed, so its batches are fresh ones, and its data cannot be compared with "
-            "those of the run; if you have changed them, train in another folder"
-        )
-        # An adapter says so by itself when it continues.
-        kind = Kind.UNCOMPARED if getattr(stream, "has_fresh_batches", False) else Kind.RESULT
-        return [*others, Difference("unseeded", kind, description, Origin.MACHINE, False)]
+        return [*others, UNSEEDED_STREAM]
     if not settings.has_other_batch:
         return list(parts)
 
@@ -56,20 +58,21 @@ def judge_first_batch(
         reason = f"the batch size of a worker was {old_size} and is {new_size}"
         return [Difference("batch", Kind.RESULT, f"the data differ: {reason}"), *others]
     if _may_be_rounding(parts, old, new):
-        return [Difference("batch", Kind.RESULT, "the first batch", Origin.MACHINE, False), *others]
+        return [Difference("batch", Kind.RESULT, "the first batch", is_certain=False), *others]
 
     reason = getattr(stream, "why_batches_may_differ", "") or (
         "the rows, their preprocessing, the split or the seed have changed, or there is no seed"
     )
-    # An iterator cannot be read twice, which would show whether it has a seed.
-    kind = Kind.ADJUSTABLE if getattr(stream, "not_resumable", "") else Kind.RESULT
     description = f"the data differ: the first batch has other values; {reason}"
-    return [Difference("batch", kind, description), *others]
+    return [Difference("batch", Kind.RESULT, description), *others]
 
 
 def _is_unseeded(stream: Any) -> bool:
     """Whether a stream gives another first batch when it is asked again."""
     if getattr(stream, "has_fresh_batches", False):
+        return True
+    # An iterator cannot be read twice. But a launcher restarts the program that has begun the run.
+    if getattr(stream, "not_resumable", "") and retries.is_restarted():
         return True
     try:
         with ignore_warnings():
@@ -98,22 +101,21 @@ def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) ->
     differences = []
     if subjects:
         description = (
-            f"only a sample of these large {' and '.join(subjects)} data is compared with those of the "
-            "finished run; if you have edited single examples, train in another folder"
+            f"only a sample of these large {' and '.join(subjects)} data was compared with the run"
         )
         differences.append(Difference("sampled", Kind.UNCOMPARED, description))
 
     if compare_files(stored.fingerprint, new.get(FILES, {})) == "unknown":
         description = (
             "files of the training data were copied or written again with the same sizes, and the storage "
-            "has no reliable checksum, so their content may have changed; if it has, train in another folder"
+            "has no reliable checksum"
         )
         differences.append(Difference("file_versions", Kind.RESULT, description, is_certain=False))
 
     files = {name: x for name, x in config.modules.items() if name.startswith("./")}
     edits = provenance.list_edits(stored.record, {"source": stored.source, "modules": files})
     if edits and stored.fingerprint and "examples" not in new and "data" not in new:
-        description = f"{edits[0]}; the run is kept, but its later batches cannot be compared"
+        description = f"{edits[0]}, and the later batches cannot be compared"
         differences.append(Difference("files", Kind.RESULT, description, is_certain=False))
 
     # A run without a fingerprint has only a hash of its first batch.
@@ -122,9 +124,6 @@ def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) ->
     if recorded and config.source and not stored.fingerprint:
         is_same = recorded == handshake.data_fingerprint(stream)
         if not is_same and not handshake.is_hash_of_whole_batch(recorded, stream):
-            description = (
-                "the first batch differs from the one that this run began with: the model may have seen "
-                "test data"
-            )
+            description = "the first batch differs from the one that this run began with"
             differences.append(Difference("hash", Kind.RESULT, description, is_certain=False))
     return differences

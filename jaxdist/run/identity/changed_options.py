@@ -22,16 +22,15 @@ from jaxdist.run.experiment import trainer_of
 from jaxdist.run.identity import fingerprint, fingerprinting
 from jaxdist.run.identity.changed_computation import compare_fingerprints, trace_as_recorded
 from jaxdist.run.identity.changed_settings import Settings
-from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.field_classes import describe_fields
 from jaxdist.run.identity.fingerprint import Fingerprint
 from jaxdist.storage.stored_run import StoredRun
-from jaxdist.utils.policies import LONGER, UNSEEDED, allows
+from jaxdist.utils.policies import UNSEEDED, allows
 from jaxdist.utils.result_warnings import ignore_warnings
 
-# The names of two variants that belong to no single option.
+# The name of the variant that belongs to no option.
 UNCHANGED = "the present options"
-ALL_OLD = "the recorded options"
 # An option that is named after one of these fields may change the computation too, as a larger batch would.
 FIELDS_WITH_SIDE_EFFECTS = ("execution.accumulate",)
 
@@ -50,15 +49,11 @@ def plan_variants(settings: Settings, parts: Sequence[Difference]) -> dict[str, 
         options += [x for x in settings.differences if x.name in FIELDS_WITH_SIDE_EFFECTS]
     plan = {x.option: {x.option: x.old} for x in options if x.option}
 
-    old_values = {x.option: x.old for x in (*options, *settings.differences) if x.option}
-    if parts and settings.edits and old_values:
-        plan[ALL_OLD] = old_values
-
     # What has no seed differs in every variant.
     names = {part.name for part in parts}
     has_other_start = "parameters" in names or ("initial_state" in names and "step" not in names)
     has_other_data = bool(names & fingerprint.DATA_PARTS)
-    if has_other_start or (has_other_data and (plan or settings.edits)):
+    if has_other_start or (has_other_data and plan):
         plan[UNCHANGED] = {}
     return plan
 
@@ -133,11 +128,13 @@ def _make_fingerprint(config: Config, settings: Settings, parts: Sequence[str]) 
 
 
 class Causes:
-    """Says which option or edit has caused each difference.
+    """Says which option has caused each difference.
 
     Args:
-      old: the fingerprint of the run.
-      new: that of the experiment, if it were executed as the run was.
+      new: the fingerprint of the experiment, if it were executed as the run was.
+
+    Attributes:
+      unseeded: the names of the parts that differ at every start.
     """
 
     def __init__(
@@ -146,20 +143,17 @@ class Causes:
         settings: Settings,
         variants: Mapping[str, Variant],
         *,
-        old: Fingerprint,
         new: Fingerprint,
     ) -> None:
         self._config = config
         self._settings = settings
         self._variants = variants
-        self._old = old
         self._new = new
 
-        self._unseeded = self._find_effects(UNCHANGED) if UNCHANGED in variants else set()
+        self.unseeded = self._find_effects(UNCHANGED) if UNCHANGED in variants else set()
         # The names of the fields and parts that each option changes.
         self._effects = {
-            name: self._find_effects(name) - self._unseeded
-            for name in variants.keys() - {UNCHANGED, ALL_OLD}
+            name: self._find_effects(name) - self.unseeded for name in variants.keys() - {UNCHANGED}
         }
 
     def _find_effects(self, name: str) -> set[str]:
@@ -167,50 +161,17 @@ class Causes:
         fields = describe_fields(self._config.experiment)
         effects = {field for field, value in fields.items() if variant.fields.get(field) != value}
         if variant.fingerprint:
-            effects |= self._list_parts(variant.fingerprint, self._new)
+            parts = compare_fingerprints(variant.fingerprint, self._new, self._config)
+            effects |= {part.name for part in parts}
         return effects
-
-    def _list_parts(self, first: Fingerprint, second: Fingerprint) -> set[str]:
-        return {part.name for part in compare_fingerprints(first, second, self._config)}
 
     def list_options(self, difference: Difference) -> list[str]:
         """The options that are known to cause a difference."""
         return [name for name, effects in self._effects.items() if difference.name in effects]
 
-    def attribute_field(self, field: Difference) -> Difference:
-        """Gives a field its origin."""
-        if self.list_options(field) or self._settings.edits or self._has_unknown_effects():
-            return field._replace(origin=Origin.DECLARED)
-        return field
-
-    def attribute_part(self, part: Difference) -> Difference | None:
-        """Gives a part its origin; None for initial values without a seed, which a checkpoint replaces."""
-        if part.name in self._unseeded:
-            return None if allows("fingerprint", part.name, UNSEEDED) else part
-        if self._follows_length(part):
-            return part._replace(kind=Kind.SCHEDULE)
-        if self.list_options(part) or self._is_edited(part) or self._has_unknown_effects():
-            return part._replace(origin=Origin.DECLARED)
-        return part
-
-    def _follows_length(self, part: Difference) -> bool:
-        has_other_length = any(x.kind is Kind.LENGTH for x in self._settings.differences)
-        if not has_other_length or not allows("fingerprint", part.name, LONGER):
-            return False
-        if self._old.get("period", self._new.get("period")) != self._new.get("period"):
-            return False
-        if any("steps" not in self._effects[option] for option in self.list_options(part)):
-            return False
-        # Without that variant, the length itself was edited.
-        return ALL_OLD not in self._variants or not self._is_edited(part)
-
-    def _is_edited(self, part: Difference) -> bool:
-        if ALL_OLD in self._variants:
-            return part.name in self._list_parts(self._old, self._variants[ALL_OLD].fingerprint)
-        return bool(self._settings.edits)
-
-    def _has_unknown_effects(self) -> bool:
-        return any(x.option not in self._effects for x in self._settings.open_options)
+    def is_replaced_by_checkpoint(self, part: Difference) -> bool:
+        """Whether a part has initial values without a seed."""
+        return part.name in self.unseeded and allows("fingerprint", part.name, UNSEEDED)
 
     def classify_options(self, differences: Sequence[Difference]) -> list[Difference]:
         """Gives each option that sets no field of its name the kind of its gravest effect."""
@@ -223,5 +184,5 @@ class Causes:
                 classified.append(option._replace(kind=kind))
             else:
                 description = f"{option.description}, with an effect that jaxdist cannot see"
-                classified.append(option._replace(kind=Kind.ADJUSTABLE, description=description))
+                classified.append(option._replace(description=description))
         return classified

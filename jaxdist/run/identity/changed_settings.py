@@ -12,7 +12,7 @@ from jaxdist.execution.loss.mixed_precision import MixedPrecision
 from jaxdist.run.config import operational, recorded_options
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity import field_classes
-from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.field_classes import classify_field, describe_fields
 from jaxdist.run.identity.options import upgrade_signature
 from jaxdist.run.record import config_dependencies, config_diff, provenance
@@ -73,7 +73,6 @@ def _compare_fields(
     new_fields = describe_fields(config.experiment)
     old_fields = stored.fields or _infer_old_fields(new_fields, options, stored)
     old_fields = {"plateau": None, **old_fields}  # Release 0.5.0 had none.
-    origin = Origin.UNRECORDED if config.source else Origin.DECLARED
 
     fields = []
     for name, new in new_fields.items():
@@ -85,7 +84,7 @@ def _compare_fields(
         if old != new:
             kind = _classify_change(name, old, new, config, stored)
             description = _describe_values(name, old, new)
-            fields.append(Difference(name, kind, description, origin, old=old, new=new))
+            fields.append(Difference(name, kind, description, old=old, new=new))
     return _match_options(fields, options)
 
 
@@ -105,8 +104,8 @@ def _classify_change(name: str, old: Any, new: Any, config: Config, stored: Stor
         was_unscaled = "execution.compiler_options" not in stored.fields
         if was_unscaled and after["loss_scale"] is None:
             changed.discard("loss_scale")
-        if changed <= {"loss_scale", "keep_batch"}:
-            return Kind.ADJUSTABLE if changed else Kind.EXECUTION
+        if not changed:
+            return Kind.EXECUTION
     is_steered = config.stop is not None or config.experiment.plateau is not None
     return classify_field(name, is_steered=is_steered)
 

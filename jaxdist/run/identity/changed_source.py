@@ -32,7 +32,7 @@ def compare_source(
 ) -> list[Difference]:
     """One difference if a run has not started from this checkpoint of that folder, and otherwise none."""
     recorded = stored.record.get(SOURCE_CHECKPOINT)
-    is_certain = True
+    advice = "leave --init-from out"
     if not stored.init_from:
         origin = "from scratch"
     elif recorded and checkpoint:
@@ -45,23 +45,23 @@ def compare_source(
                 origin += ", which has been trained again since"
             elif recorded["step"] < checkpoint["step"] and recorded.get("requested") == step:
                 origin += ", which has trained further since"
-                is_certain = False  # The command is still the one that has started the run.
+                advice = f"keep the run with --init-from-step {recorded['step']}"
     elif recorded and step != recorded["step"] and StoredRun.observe(folder).saved_step:
         # The source exists, but lacks the step that is named now.
         origin = f"from step {recorded['step']} of {stored.init_from}"
     elif _is_same_folder(stored.init_from, folder):
         # The source may have been removed, and release 0.5.0 recorded only its folder.
         return []
+    elif not recorded and not paths.exists(paths.folder(stored.init_from)):
+        return []  # Without a digest, a renamed source looks like another one.
     else:
         origin = f"from {stored.init_from}"
-        # Without a digest, a renamed source looks like another one.
-        is_certain = bool(recorded) or paths.exists(paths.folder(stored.init_from))
 
     description = (
         f"this --init-from has no effect, because the run in {stored.folder} has started {origin}: choose "
-        "another folder, write --resume overwrite, or leave --init-from out"
+        f"another folder, write --resume overwrite, or {advice}"
     )
-    return [Difference("init_from", Kind.SOURCE, description, is_certain=is_certain)]
+    return [Difference("init_from", Kind.SOURCE, description)]
 
 
 def _is_same_folder(recorded_name: str, folder: Path) -> bool:

@@ -21,6 +21,7 @@ from jaxdist.run.identity.changed_options import Causes, read_variants
 from jaxdist.run.identity.changed_settings import Settings, compare_settings
 from jaxdist.run.identity.decision import REJECT, Situation, decide
 from jaxdist.run.identity.difference import Difference, Kind
+from jaxdist.run.identity.doubts import settle_doubts
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, Fingerprint
 from jaxdist.run.record import config_diff, provenance, run_folder
 from jaxdist.run.state.saved_state import CHECKPOINTS, MODEL
@@ -100,7 +101,7 @@ def read_start(
             return fresh_start
 
         start = Start(config, stored, settings, situation)
-        if decide(settings.differences, situation).answer is REJECT:
+        if decide(settings.differences, situation) is REJECT:
             raise make_refusal(start, [*settings.open_options, *settings.differences], situation)
         _log_other_environment(start, log)
         return start
@@ -111,6 +112,7 @@ def compare_with_run(
     checked: Checked,
     is_finished: Callable[[], bool],
     source_differences: Sequence[Difference] = (),
+    heartbeat: Callable[[], None] = lambda: None,
 ) -> Comparison:
     """Lists all differences, and rejects the start if they require it. All processes call this.
 
@@ -119,6 +121,7 @@ def compare_with_run(
       checked: the traces of the experiment.
       is_finished: returns whether the run would take no further step with this experiment.
       source_differences: the result of `compare_source`.
+      heartbeat: called after each step that is repeated to settle a doubt.
     """
     config = start.config
     settings = start.settings
@@ -142,23 +145,40 @@ def compare_with_run(
     variants = read_variants(config, start.stored, settings, parts)
     finding = changed_computation.measure_accumulation(settings.differences, checked)
 
+    causes = Causes(config, settings, variants, new=as_recorded)
+    differences = [
+        changed_computation.classify_accumulation(x, finding) for x in settings.differences
+    ]
+    with barriers.share_refusal("differences"):
+        if is_compared:
+            differences += _weigh_parts(start, parts, causes, old=old, new=as_recorded)
+            differences += _list_blind_spots(start, old=old, new=new)
+
+    doubts = [x for x in differences if not x.is_certain]
+    differences = [x for x in differences if x.is_certain]
+    # Without a checkpoint the run begins again.
+    is_measured = start.has_begun and decide(differences, situation) is not REJECT
+    settled = settle_doubts(
+        doubts if is_measured else [],
+        config.experiment,
+        checked,
+        start.stored,
+        is_seeded=not causes.unseeded and changed_data.UNSEEDED_STREAM not in differences,
+        is_finished=situation is Situation.FINISHED,
+        has_other_chip=changed_computation.has_other_chip(old, new),
+        heartbeat=heartbeat,
+    )
+
     with barriers.share_refusal("decision"):
         if not is_compared:
             return Comparison(settings.differences, situation, new, {})
 
-        causes = Causes(config, settings, variants, old=old, new=as_recorded)
-        fields = [
-            changed_computation.classify_accumulation(x, finding) for x in settings.differences
-        ]
-        differences = [causes.attribute_field(field) for field in fields]
-        differences += _explain_parts(start, parts, causes, old=old, new=as_recorded)
-        differences = [*causes.classify_options(differences), *differences]
-        if start.situation is Situation.SWEPT:
-            differences = [_classify_for_sweep(difference) for difference in differences]
-        differences += _list_remarks(start, differences, situation, old=old, new=new)
-        differences += source_differences
-
-        if decide(differences, situation).answer is REJECT:
+        differences += [_excuse_if_forced(start, x) for x in settled.remaining]
+        harmless = settled.harmless if is_measured else doubts
+        effects = [*differences, *(x._replace(kind=Kind.EXECUTION) for x in harmless)]
+        differences = [*causes.classify_options(effects), *differences, *source_differences]
+        differences += _compare_later_batches(start, [*differences, *doubts], situation)
+        if decide(differences, situation) is REJECT:
             raise make_refusal(start, differences, situation)
 
     hyperparameters = {}
@@ -181,10 +201,10 @@ def make_refusal(
     )
 
 
-def _classify_for_sweep(difference: Difference) -> Difference:
-    """A sweep does not restore a finished run, so it cannot verify that other batches give its metrics."""
-    if difference.kind is Kind.EVALUATION_BATCHES:
-        return difference._replace(kind=Kind.EVALUATION)
+def _excuse_if_forced(start: Start, difference: Difference) -> Difference:
+    """With `force` the user vouches for what cannot be measured, also if the run has finished."""
+    if start.situation is Situation.FORCED and not difference.is_certain:
+        return difference._replace(kind=Kind.UNCOMPARED)
     return difference
 
 
@@ -216,48 +236,51 @@ def _find_situation(start: Start, is_finished: bool) -> Situation:
     return Situation.FINISHED
 
 
-def _explain_parts(
+def _is_same_code(start: Start) -> bool:
+    """Whether the code is known to be that of the run. A script's is not recorded."""
+    has_other_length = any(x.kind is Kind.LENGTH for x in start.settings.differences)
+    return bool(start.config.source) and not start.settings.edits and not has_other_length
+
+
+def _weigh_parts(
     start: Start, parts: Sequence[Difference], causes: Causes, *, old: Fingerprint, new: Fingerprint
 ) -> list[Difference]:
-    """Gives the differing parts of a fingerprint their origin and their certainty."""
-    explained = []
-    for part in filter(None, map(causes.attribute_part, parts)):
-        # The effect of an option was seen with today's versions on both sides.
-        if not causes.list_options(part):
-            is_same_code = bool(start.config.source) and not start.settings.edits
-            is_same_code = is_same_code and part.kind is not Kind.SCHEDULE
+    """Finds the doubts among the differing parts of a fingerprint."""
+    has_other_batches = changed_computation.has_other_evaluation_batches(old, new)
+    weighed = []
+    for part in parts:
+        if causes.is_replaced_by_checkpoint(part):
+            continue
+        if part.is_of_evaluations and has_other_batches:
+            part = part._replace(is_certain=False)
+        elif not causes.list_options(
+            part
+        ):  # That effect was seen with today's versions on both sides.
+            is_same_code = _is_same_code(start)
             part = changed_computation.weigh_evidence(part, old, new, is_same_code=is_same_code)
         if part is not None:
-            explained.append(part)
-    return changed_data.judge_first_batch(start.config, start.settings, explained, old=old, new=new)
+            weighed.append(part)
+    return changed_data.judge_first_batch(start.config, start.settings, weighed, old=old, new=new)
 
 
-def _list_remarks(
-    start: Start,
-    differences: Sequence[Difference],
-    situation: Situation,
-    *,
-    old: Fingerprint,
-    new: Fingerprint,
+def _list_blind_spots(start: Start, *, old: Fingerprint, new: Fingerprint) -> list[Difference]:
+    is_same_code = bool(start.config.source) and not start.settings.edits
+    spots = changed_computation.list_blind_spots(
+        old, new, start.settings.edits, is_same_code=is_same_code
+    )
+    return spots + changed_data.list_uncompared_data(start.config, start.stored, new)
+
+
+def _compare_later_batches(
+    start: Start, differences: Sequence[Difference], situation: Situation
 ) -> list[Difference]:
-    """Looks beyond the fingerprint, and names what remains uncompared."""
-    is_swept = start.situation is Situation.SWEPT
-    remarks = changed_computation.list_blind_spots(old, new, start.settings, is_swept=is_swept)
-    remarks += changed_data.list_uncompared_data(start.config, start.stored, new)
-    if any(x.name == "privacy.ledger" and x.old is None for x in differences):
-        description = "this run has ended without that ledger, which does not count its epsilon"
-        remarks.append(Difference("ledger", Kind.UNCOMPARED, description))
-
+    """Looks beyond the first batch, if that has the same bits and nothing else rejects the start."""
     has_other_data = any(x.name in {*fingerprint.BATCH_PARTS, "unseeded"} for x in differences)
-    is_rejected = decide(differences, situation).answer is REJECT
-    if start.has_begun and not has_other_data and not is_rejected:
-        remarks += replay_batches(
-            start.config.experiment,
-            start.stored,
-            is_finished=situation >= Situation.UNEVALUATED,
-            is_exact=not changed_computation.has_other_arithmetic(old, new),
-        )
-    return remarks
+    is_rejected = decide([x for x in differences if x.is_certain], situation) is REJECT
+    if not start.has_begun or has_other_data or is_rejected:
+        return []
+    is_finished = situation >= Situation.UNEVALUATED
+    return replay_batches(start.config.experiment, start.stored, is_finished=is_finished)
 
 
 def _log_other_environment(start: Start, log: Log) -> None:

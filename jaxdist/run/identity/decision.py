@@ -2,9 +2,8 @@
 
 import enum
 from collections.abc import Iterable
-from typing import NamedTuple
 
-from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.difference import Difference, Kind
 
 
 class Answer(enum.IntEnum):
@@ -12,7 +11,6 @@ class Answer(enum.IntEnum):
 
     ACCEPT = enum.auto()
     WARN = enum.auto()
-    VERIFY = enum.auto()  # Accept it if the evaluations still give the recorded metrics.
     REJECT = enum.auto()
 
 
@@ -26,56 +24,31 @@ class Situation(enum.IntEnum):
     FINISHED = 4
 
 
-ACCEPT, WARN, VERIFY, REJECT = Answer
+ACCEPT, WARN, REJECT = Answer
 
 # fmt: off
 ANSWERS = {
-    #                         forced  unfinished  swept   unevaluated  finished
-    Kind.MONITORING:         (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
-    Kind.EXECUTION:          (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
-    Kind.LENGTH:             (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
-    Kind.UNCOMPARED:         (ACCEPT, ACCEPT,     ACCEPT, WARN,        WARN),
-    Kind.LOSS_METRICS:       (WARN,   WARN,       WARN,   WARN,        WARN),
-    Kind.SOURCE:             (WARN,   WARN,       WARN,   REJECT,      REJECT),
-    Kind.SCHEDULE:           (WARN,   WARN,       WARN,   REJECT,      REJECT),
-    Kind.EVALUATION_BATCHES: (WARN,   WARN,       REJECT, WARN,        VERIFY),
-    Kind.EVALUATION:         (WARN,   WARN,       REJECT, WARN,        REJECT),
-    Kind.ADJUSTABLE:         (WARN,   WARN,       REJECT, REJECT,      REJECT),
-    Kind.RESULT:             (WARN,   REJECT,     REJECT, REJECT,      REJECT),
-    Kind.AGREEMENT:          (REJECT, REJECT,     REJECT, REJECT,      REJECT),
-    Kind.TOO_SHORT:          (REJECT, REJECT,     REJECT, REJECT,      REJECT),
+    #                 forced  unfinished  swept   unevaluated  finished
+    Kind.MONITORING: (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
+    Kind.EXECUTION:  (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
+    Kind.LENGTH:     (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
+    Kind.UNCOMPARED: (ACCEPT, ACCEPT,     ACCEPT, ACCEPT,      ACCEPT),
+    Kind.SOURCE:     (WARN,   REJECT,     REJECT, REJECT,      REJECT),
+    Kind.EVALUATION: (WARN,   WARN,       REJECT, WARN,        REJECT),
+    Kind.STEERING:   (WARN,   REJECT,     REJECT, WARN,        REJECT),
+    Kind.RESULT:     (WARN,   REJECT,     REJECT, REJECT,      REJECT),
+    Kind.AGREEMENT:  (REJECT, REJECT,     REJECT, REJECT,      REJECT),
+    Kind.TOO_SHORT:  (REJECT, REJECT,     REJECT, REJECT,      REJECT),
 }
 # fmt: on
 
 
-class Decision(NamedTuple):
-    """The answer to a start, and the differences that have led to it."""
-
-    answer: Answer
-    reasons: list[Difference]
-
-
-def decide(differences: Iterable[Difference], situation: Situation) -> Decision:
+def decide(differences: Iterable[Difference], situation: Situation) -> Answer:
     """Takes the strictest answer to any single difference.
 
     >>> longer = Difference("steps", Kind.LENGTH, "steps was 10 and is 20")
     >>> other_seed = Difference("seed", Kind.RESULT, "seed was 0 and is 1")
-    >>> [decide(x, Situation.UNFINISHED).answer.name for x in ([longer], [longer, other_seed])]
+    >>> [decide(x, Situation.UNFINISHED).name for x in ([longer], [longer, other_seed])]
     ['ACCEPT', 'REJECT']
     """
-    answers = [(judge(difference, situation), difference) for difference in differences]
-    strictest = max((answer for answer, _ in answers), default=ACCEPT)
-    return Decision(strictest, [x for answer, x in answers if answer is strictest])
-
-
-def judge(difference: Difference, situation: Situation) -> Answer:
-    """The answer to one difference."""
-    kind = difference.kind
-    # A script may lower its rate and train for longer.
-    if kind is Kind.RESULT and difference.origin is not Origin.DECLARED:
-        kind = Kind.ADJUSTABLE
-
-    answer = ANSWERS[kind][situation]
-    if not difference.is_certain:
-        return min(answer, WARN)
-    return answer
+    return max((ANSWERS[x.kind][situation] for x in differences), default=ACCEPT)

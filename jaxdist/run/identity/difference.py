@@ -11,23 +11,14 @@ class Kind(enum.Enum):
     EXECUTION = enum.auto()  # How the same result is computed.
     LENGTH = enum.auto()
     UNCOMPARED = enum.auto()  # Something that the comparison has not covered.
-    LOSS_METRICS = enum.auto()  # What the loss reports beside its value.
     SOURCE = enum.auto()  # An `--init-from` that comes too late to have an effect.
-    SCHEDULE = enum.auto()  # Whatever has changed along with the length.
-    EVALUATION_BATCHES = enum.auto()  # Evaluations that have another batch size.
     EVALUATION = enum.auto()
-    ADJUSTABLE = enum.auto()  # A setting that affects the result, and may change during a run.
+    STEERING = (
+        enum.auto()
+    )  # Evaluations that stop the run, lower its rate, or choose its best model.
     RESULT = enum.auto()
     AGREEMENT = enum.auto()  # A result on which a privacy guarantee or other sites rely.
     TOO_SHORT = enum.auto()  # A length that the run cannot take any more.
-
-
-class Origin(enum.Enum):
-    """Where a difference comes from."""
-
-    DECLARED = enum.auto()  # An option, an edit of a config, or a field of a script's experiment.
-    UNRECORDED = enum.auto()  # The code of a script, an environment variable or a large file.
-    MACHINE = enum.auto()  # Other versions or chips, or randomness without a seed.
 
 
 class Difference(NamedTuple):
@@ -37,8 +28,7 @@ class Difference(NamedTuple):
       name: the name under which it is recorded.
       kind: what it means for the result.
       description: a phrase for the user, which no decision reads.
-      origin: where it comes from.
-      is_certain: False if rounding, tracing or a missing seed may explain it.
+      is_certain: False for a *doubt*, which rounding or an upgrade may explain; see `doubts.py`.
       old: the recorded value of a field or an option.
       new: its present value.
       option: the option that has these values, if there is one.
@@ -47,7 +37,6 @@ class Difference(NamedTuple):
     name: str
     kind: Kind
     description: str
-    origin: Origin = Origin.DECLARED
     is_certain: bool = True
     old: Any = None
     new: Any = None
@@ -60,9 +49,8 @@ class Difference(NamedTuple):
 
     @property
     def changes_result(self) -> bool:
-        """Whether the model or its evaluations are known to be affected."""
-        is_remark = self.kind in (Kind.UNCOMPARED, Kind.LOSS_METRICS, Kind.SOURCE)
-        return self.is_certain and not self.is_harmless and not is_remark
+        """Whether the model or its evaluations may be affected."""
+        return not self.is_harmless and self.kind not in (Kind.UNCOMPARED, Kind.SOURCE)
 
     @property
     def is_of_evaluations(self) -> bool:

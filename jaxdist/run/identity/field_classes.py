@@ -28,7 +28,7 @@ FIELD_CLASSES = {
     "peak_flops": Kind.MONITORING,
     "callbacks": Kind.MONITORING,
     "evaluate_workers": Kind.MONITORING,
-    "plateau": Kind.ADJUSTABLE,
+    "plateau": Kind.RESULT,
     "execution.accumulate": Kind.EXECUTION,
     "execution.compute_dtype": Kind.RESULT,
     "execution.batch_axes": Kind.EXECUTION,
@@ -55,10 +55,10 @@ FIELD_CLASSES = {
     "joint.compressor": Kind.AGREEMENT,
     "joint.workers": Kind.AGREEMENT,
     "joint.topology": Kind.AGREEMENT,
-    "joint.quorum": Kind.ADJUSTABLE,
-    "joint.round_seconds": Kind.ADJUSTABLE,
+    "joint.quorum": Kind.RESULT,
+    "joint.round_seconds": Kind.RESULT,
     "joint.key_file": Kind.EXECUTION,
-    "joint.weight": Kind.ADJUSTABLE,
+    "joint.weight": Kind.RESULT,
     "joint.min_sites": Kind.EXECUTION,
     "joint.share_metrics": Kind.MONITORING,
     "joint.min_examples": Kind.MONITORING,
@@ -73,7 +73,7 @@ FIELD_CLASSES = {
     "joint.mixed_privacy": Kind.EXECUTION,
     "joint.compare_outputs": Kind.EXECUTION,
     "privacy": Kind.AGREEMENT,
-    "privacy.epsilon": Kind.ADJUSTABLE,
+    "privacy.epsilon": Kind.RESULT,
     "privacy.delta": Kind.AGREEMENT,
     "privacy.clip_norm": Kind.AGREEMENT,
     "privacy.ledger": Kind.EXECUTION,
@@ -88,7 +88,7 @@ SEEN_BY_STOP = "evaluate_every", "evaluate_workers", "joint.share_metrics", "joi
 def classify_field(name: str, *, is_steered: bool) -> Kind:
     """The class of a field in an experiment whose evaluations do or do not steer it."""
     if is_steered and name in SEEN_BY_STOP:
-        return Kind.ADJUSTABLE
+        return Kind.RESULT
     return FIELD_CLASSES[name]
 
 

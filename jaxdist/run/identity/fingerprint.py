@@ -109,7 +109,6 @@ EVALUATION_ROWS: Final = "evaluation_rows"
 FILES: Final = "files"
 HYPERPARAMETERS: Final = "hyperparameters"
 NAMED_ARRAYS: Final = "named_arrays"
-UNTRACED: Final = "untraced"
 WITHOUT_METRICS: Final = "step_without_metrics"
 BATCH_PARTS = {"batch", "batch_of_worker_0"}
 DATA_PARTS = {*BATCH_PARTS, "examples", "evaluation_data"}

@@ -7,14 +7,13 @@ from jaxdist.errors import Refused
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity.decision import REJECT, Situation, decide
 from jaxdist.run.identity.difference import Difference, Kind
-from jaxdist.run.identity.fingerprint import DATA_PARTS, HYPERPARAMETERS
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
 from jaxdist.storage.stored_run import StoredRun
-from jaxdist.utils.policies import policy_of
 
 # After a change of one of these, the checkpoint is unlikely to have the arrays of the new state.
 OF_ARRAYS = {"parameters", "algorithm", "workers", "initial_state"}
-# The warnings of these kinds say nothing about the result, so the run does not store them.
-OF_THIS_START = (Kind.UNCOMPARED, Kind.SOURCE)
+# These may differ because a schedule follows the length of the run.
+OF_SCHEDULES = {"step", "stream", HYPERPARAMETERS}
 
 
 def describe(differences: Iterable[Difference]) -> str:
@@ -28,40 +27,17 @@ def describe(differences: Iterable[Difference]) -> str:
 
 def describe_result(differences: Sequence[Difference]) -> str:
     """Why the result is not that of an uninterrupted run of the experiment; empty if it is."""
-    changes = [x for x in differences if x.changes_result]
-    phrases = [describe(x for x in changes if x.kind is not Kind.SCHEDULE)]
-    schedules = [x for x in changes if x.kind is Kind.SCHEDULE and not x.option]
-    if schedules:
-        lengths = [x for x in differences if x.kind is Kind.LENGTH]
-        phrases.append(f"{describe(schedules)}, while {describe(lengths)}")
-    return "; ".join(filter(None, phrases))
+    description = describe(x for x in differences if x.changes_result)
+    lengths = [x for x in differences if x.kind is Kind.LENGTH]
+    if lengths and any(x.changes_result and x.name in OF_SCHEDULES for x in differences):
+        description += f", while {describe(lengths)}, so a schedule that depends on them would jump"
+    return description
 
 
-def list_doubts(differences: Sequence[Difference]) -> list[str]:
-    """The warnings of what may have changed, with a single one for all parts of the fingerprint."""
-    doubts = [x for x in differences if not x.is_certain and x.kind not in OF_THIS_START]
-    parts = [x for x in doubts if policy_of("fingerprint", x.name).label]
-    messages = [x.description for x in doubts if x not in parts]
-    if parts:
-        messages.append(
-            f"the run is kept, although it differs from this experiment ({describe(parts)}): rounding, "
-            "other versions or other chips may explain that, but so may a change of yours"
-        )
-    return messages + [x.description for x in differences if x.kind is Kind.LOSS_METRICS]
-
-
-def describe_midway_change(differences: Sequence[Difference], config: Config, step: int) -> str:
+def describe_midway_change(differences: Sequence[Difference], step: int) -> str:
     """The warning for a run that continues with a change of its result."""
     changed = describe_result(differences)
-    message = (
-        f"changed after step {step}: {changed}. The steps so far were taken without this change"
-    )
-    if any(x.changes_result and x.kind is Kind.SCHEDULE for x in differences):
-        message += (
-            ". If it comes from a schedule that depends on the steps, that jumps here. For the result of "
-            f"an uninterrupted run, {suggest_new_run(config)}"
-        )
-    return message
+    return f"changed after step {step}: {changed}. The steps so far were taken without this change"
 
 
 def make_refusal(
@@ -76,7 +52,7 @@ def make_refusal(
     """The error for a rejected start, with the ways out that are open to this run."""
     changes = [x for x in differences if x.changes_result]
     sources = [x for x in differences if x.kind is Kind.SOURCE]
-    if decide(sources, situation).answer is REJECT:
+    if decide(sources, situation) is REJECT:
         return Refused(describe(sources))
 
     changed = describe_result(differences)
@@ -85,6 +61,8 @@ def make_refusal(
 
     if any(x.kind is Kind.TOO_SHORT for x in changes):
         problem = f"a longer run ({changed}), which is at step {stored.saved_step or 0}"
+    elif not any(x.is_certain for x in changes):
+        problem = f"a run that may be of another experiment ({changed})"
     elif situation >= Situation.UNEVALUATED:
         problem = f"a finished run of another experiment ({changed})"
     else:
@@ -121,17 +99,19 @@ def _suggest_continuations(
     config: Config, stored: StoredRun, changes: Sequence[Difference], situation: Situation
 ) -> list[str]:
     """The ways to keep what a run has learned."""
+    if not any(change.is_certain for change in changes):
+        return [f"if it is the same experiment, write {_spell_resume(config, 'force')}"]
+
     experiment = config.experiment
     names = {change.name for change in changes}
-    # A site's data are its own, but the other sites compare its training step.
     is_site = experiment.joint is not None
-    if stored.saved_step is None or (is_site and not names & DATA_PARTS):
+    if stored.saved_step is None:
         return []
 
     fixes = []
     if HYPERPARAMETERS in names:
         names.discard("initial_state")
-    can_be_forced = decide(changes, Situation.FORCED).answer is not REJECT
+    can_be_forced = decide(changes, Situation.FORCED) is not REJECT
     if can_be_forced and not names & OF_ARRAYS:
         force = _spell_resume(config, "force")
         if stored.saved_step >= experiment.steps:

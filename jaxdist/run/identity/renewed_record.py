@@ -6,7 +6,7 @@ from jaxdist.run.config import config_file
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.identity import messages
 from jaxdist.run.identity.comparison import Comparison, Start
-from jaxdist.run.identity.decision import VERIFY, Situation, decide
+from jaxdist.run.identity.decision import Situation
 from jaxdist.run.identity.difference import Kind
 from jaxdist.run.identity.field_classes import describe_fields
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
@@ -37,13 +37,9 @@ def renew_fields(
 def _describes_training(start: Start, comparison: Comparison) -> bool:
     """Whether a complete run takes the present description. Otherwise it keeps that of its training."""
     differences = [x for x in comparison.differences if x.kind is not Kind.UNCOMPARED]
-    if any(not x.is_certain for x in differences):
-        return False
     is_taken_back = any(x.kind is Kind.LENGTH and x.new < x.old for x in differences)
     if start.settings.edits or is_taken_back:
         return True
-    if decide(differences, comparison.situation).answer is VERIFY:
-        return False
     return not differences or any(x.changes_result for x in differences)
 
 

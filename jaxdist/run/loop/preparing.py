@@ -1,7 +1,6 @@
 """Prepares a run before its loop: checks shapes, creates shardings, restores the state."""
 
 import dataclasses
-import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -32,7 +31,7 @@ from jaxdist.run.experiment import get_best_metric, trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import handshake, messages
 from jaxdist.run.identity.batch_digests import BatchDigests
-from jaxdist.run.identity.changed_computation import ACCUMULATE
+from jaxdist.run.identity.changed_computation import ACCUMULATE, OTHER_METRICS
 from jaxdist.run.identity.changed_source import (
     SOURCE_CHECKPOINT,
     compare_source,
@@ -42,12 +41,11 @@ from jaxdist.run.identity.comparison import (
     Comparison,
     Start,
     compare_with_run,
-    make_refusal,
     read_start,
 )
-from jaxdist.run.identity.decision import VERIFY, WARN, Situation, decide, judge
+from jaxdist.run.identity.decision import Situation
 from jaxdist.run.identity.difference import Kind
-from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, UNTRACED
+from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
 from jaxdist.run.identity.renewed_record import renew_fields
 from jaxdist.run.loop.call_sizes import Cadence, choose_cadence
 from jaxdist.run.loop.history import has_stopped_early, is_run_finished, read_evaluations
@@ -66,7 +64,7 @@ from jaxdist.run.restore import warm_start
 from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
-from jaxdist.storage.metric_records import Sums, metric_names
+from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.run_files import EXTENDED, HAS_ALL_STEPS, INTERRUPTED_HOOK, IS_LAST
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.storage.truncated_metrics import truncate_metrics
@@ -172,7 +170,9 @@ def prepare(
         task, trainer, seed=experiment.seed, needs_values=not is_restart, is_new=is_new
     )
     is_finished = partial(is_run_finished, experiment, folder)
-    comparison = compare_with_run(start, checked, is_finished, source_differences)
+    comparison = compare_with_run(
+        start, checked, is_finished, source_differences, context.heartbeat
+    )
 
     check_first_data(task.evaluations)
     overlapping = set()
@@ -210,10 +210,6 @@ def prepare(
     # A stored run keeps its length, for which its noise was calibrated.
     if coordinator.broadcast_json("length", is_new or start.stored.steps != experiment.steps):
         check_private_length(experiment, run.state)
-
-    answer = decide(comparison.differences, comparison.situation).answer
-    if answer is VERIFY and not _gives_recorded_metrics(run):
-        raise make_refusal(start, comparison.differences, comparison.situation)
 
     # Warnings precede all writing, because a filter may turn them into errors.
     warn_of_settings(run)
@@ -256,7 +252,7 @@ def _warn_of_split(
 ) -> None:
     """Measures whether splitting the batch changes the loss, unless an earlier start has measured that."""
     has_changed = any(
-        x.changes_result or x.kind is Kind.LOSS_METRICS or x.name == ACCUMULATE
+        x.changes_result or x.name in (OTHER_METRICS.name, ACCUMULATE)
         for x in comparison.differences
     )
     has_changed = coordinator.broadcast_json("changed", has_changed)
@@ -265,27 +261,17 @@ def _warn_of_split(
 
 
 def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
-    """Warns if the experiment is not, or may not be, the one with which the run began."""
-    if UNTRACED in comparison.fingerprint:
-        warn_in_first_process(
-            "changes to the training step cannot be detected, because its fingerprint fails with "
-            f"{comparison.fingerprint[UNTRACED]}"
-        )
-
+    """Warns if the run continues with another experiment than the one with which it began."""
     differences = comparison.differences
-    for doubt in messages.list_doubts(differences):
-        warn_in_first_process(doubt)
+    remarks = [x.description for x in differences if x.kind is Kind.SOURCE]
+    if run.is_complete and any(x.name == "privacy.ledger" and x.old is None for x in differences):
+        remarks.append("this run has ended without that ledger, which does not count its epsilon")
+    with result_warnings.report_to(lambda message: None):  # They concern only this start.
+        for remark in remarks:
+            warn_in_first_process(remark)
 
-    noted = [x for x in differences if judge(x, comparison.situation) is WARN]
-    with result_warnings.report_to(lambda message: None):
-        for difference in noted:
-            if difference.kind in messages.OF_THIS_START:
-                warn_in_first_process(difference.description)
-
-    if run.first_step and any(difference.changes_result for difference in noted):
-        warn_in_first_process(
-            messages.describe_midway_change(differences, run.config, run.first_step)
-        )
+    if run.first_step and any(x.changes_result for x in differences):
+        warn_in_first_process(messages.describe_midway_change(differences, run.first_step))
 
 
 def _remove_old_run(context: RunContext, after_removal: Callable[[], None] | None) -> None:
@@ -453,12 +439,16 @@ def _log_changes(
     if run.is_complete and coordinator.is_first():
         # A fingerprint does not cover `predict` and the metadata, which may have been edited.
         may_be_edited = start.settings.edits or not run.config.source
-        is_verified = start.stored.fingerprint and not messages.list_doubts(comparison.differences)
+        is_verified = start.stored.fingerprint and all(x.is_certain for x in comparison.differences)
         write = write_programs if may_be_edited and is_verified else renew_programs
         if write(context.folder, run.experiment.task, run.trainer, run.state):
             context.log(
                 f"the programs of the stored model were written again, with JAX {jax.__version__}"
             )
+
+    for difference in comparison.differences:
+        if difference.kind is Kind.UNCOMPARED:
+            context.log(f"not compared: {difference.description}")
 
     harmless = [x for x in comparison.differences if x.is_harmless]
     if harmless:
@@ -514,15 +504,3 @@ def _write_folder(
 
     for message in step_folders.set_aside(folder / saved_state.CHECKPOINTS, after=run.first_step):
         context.log(message)
-
-
-def _gives_recorded_metrics(run: PreparedRun) -> bool:
-    """Whether the evaluations give the metrics that were saved with the state, and no others."""
-    recorded = run.extra.get(saved_state.EVALUATION, {})
-    measured = run.measure(run.state, run.first_step, [*run.experiment.task.evaluations])
-    if set(metric_names([recorded])) != set(metric_names([measured])):
-        return False
-    return all(
-        math.isclose(measured[name], recorded[name], rel_tol=1e-5, abs_tol=1e-7)
-        for name in metric_names([measured])
-    )

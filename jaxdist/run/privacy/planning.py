@@ -130,7 +130,7 @@ def describe_spent_budget(path: Path | None) -> str:
 
 def _suggest_larger_budget(path: Path | None) -> str:
     options = "epsilon and total_epsilon" if path else "epsilon"
-    return f"if these data may reveal more, resume with a larger {options}"
+    return f"if these data may reveal more, resume with a larger {options} and --resume force"
 
 
 def inherit_terms(config: Config, checkpoint_extra: Mapping[str, Any]) -> dict[str, Any]:

@@ -13,10 +13,8 @@ from jaxdist.run.checks.task import check_next_step, check_start
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.export.stablehlo_export import write_programs
-from jaxdist.run.identity import messages
 from jaxdist.run.identity.comparison import Comparison, Start, compare_with_run, read_start
 from jaxdist.run.identity.decision import Situation
-from jaxdist.run.identity.difference import Kind, Origin
 from jaxdist.run.identity.renewed_record import renew_fields
 from jaxdist.run.loop.history import is_run_finished
 from jaxdist.run.loop.overwrite import choose_resume, remove_run
@@ -93,10 +91,7 @@ def _compare(config: Config, folder: Path, *, overwrites: bool) -> KeptRun | Non
             return None
         raise
 
-    # An upgrade by itself is no reason to train a run again.
-    suspects = [x for x in comparison.differences if x.origin is not Origin.MACHINE]
-    is_changed = any(not x.is_harmless and x.kind is not Kind.UNCOMPARED for x in suspects)
-    is_outdated = not start.stored.record or (overwrites and (is_changed or start.stored.changes))
+    is_outdated = not start.stored.record or (overwrites and start.stored.changes)
     if coordinator.broadcast_json("outdated", bool(is_outdated)):  # Only process 0 has the record.
         return None
     return KeptRun(start, comparison)
@@ -110,12 +105,10 @@ def has_reached_end(config: Config, stored: StoredRun) -> bool:
 def _warn_of_finished_runs(runs: Sequence[KeptRun]) -> None:
     """Issues the warnings of the runs that will not start again, each of them once."""
     names: dict[str, list[str]] = {}
-    for start, comparison in runs:
+    for start, _ in runs:
         if not has_reached_end(start.config, start.stored):
             continue
-        warnings = messages.list_doubts(comparison.differences)
-        warnings += [x.description for x in comparison.differences if x.kind is Kind.UNCOMPARED]
-        for message in dict.fromkeys([*warnings, *read_warnings(start.stored.record)]):
+        for message in read_warnings(start.stored.record):
             names.setdefault(message, []).append(start.stored.folder.name)
     for message, affected in names.items():
         warn(f"{name_runs(affected)}: {message}")

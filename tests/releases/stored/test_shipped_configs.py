@@ -2,7 +2,6 @@
 
 import json
 import re
-import sys
 import tarfile
 from pathlib import Path
 
@@ -23,9 +22,6 @@ from jaxdist.storage.metric_records import MEASURED
 WITHOUT_FINGERPRINT = "bf92eb5", "357d14c", "b5f7793"
 pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
 pytestmark += [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
-# The runs have recorded the equations of the JAX of this Python.
-if sys.version_info[:2] != (3, 11):
-    pytestmark += [pytest.mark.filterwarnings("ignore:the run is kept, although it differs")]
 
 
 @pytest.fixture(autouse=True)

@@ -1,8 +1,6 @@
 """Runs of earlier releases that were stopped go on: models in parts, data of one's own, several processes."""
 
-import contextlib
 import json
-import sys
 
 import jax
 import pytest
@@ -31,9 +29,6 @@ import jaxdist as jd
 pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
 pytestmark += [pytest.mark.filterwarnings("ignore:the trained weights are bfloat16")]
 pytestmark += [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
-# The runs have recorded the bytecode of this Python, and the equations of its JAX.
-if sys.version_info[:2] != (3, 11):
-    pytestmark += [pytest.mark.filterwarnings("ignore:the run is kept, although it differs")]
 
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
@@ -49,11 +44,6 @@ JOINT_IN_CI |= {("031aeef", "in_flight"), ("385db9b", "hospitals")}
 LATER = sorted({release for release, _ in STOPPED})
 # These sites count the bytes that they write, and a restart does not count a message that is there already.
 STOPPED_AFTER_SENDING = ("in_flight", "sealed")
-# These trace to other equations today, which a run cannot tell from an edit of a library.
-TRACED_OTHERWISE = {
-    ("031aeef", "lora"): "the training step",
-    ("031aeef", "ema_of_all"): "the readout",
-}
 
 
 @pytest.fixture(autouse=True)
@@ -83,9 +73,7 @@ def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name
     assert_same(then["model"], model_of("copy"))
     words = json.loads((run / "experiment.json").read_text("utf-8"))["arguments"]
     launch = LAUNCH if name == "elastic" else ()
-    part = TRACED_OTHERWISE.get((release, name))
-    with pytest.warns(jd.ResultWarning, match=part) if part else contextlib.nullcontext():
-        shell(*launch, "train", config, *words, "--workdir", run, "--resume", "must")
+    shell(*launch, "train", config, *words, "--workdir", run, "--resume", "must")
     assert_same(then["lines"], lines(run))
     assert_same(then["end"], model_of(run))
 

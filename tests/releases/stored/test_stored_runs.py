@@ -3,7 +3,6 @@
 import itertools
 import json
 import re
-import sys
 import time
 
 import jax
@@ -34,9 +33,6 @@ from jaxdist.storage import manifest, paths
 
 LATER = [release for release in RELEASES if release != "bf92eb5"]  # with jd.train, sweeps, exports
 IN_CI = [*zip(itertools.cycle(["sharded", "federated"]), RELEASES)]
-# The runs have recorded the equations of the JAX of this Python.
-if sys.version_info[:2] != (3, 11):
-    pytestmark = pytest.mark.filterwarnings("ignore:the run is kept, although it differs")
 
 
 @pytest.fixture(autouse=True)

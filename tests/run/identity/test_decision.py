@@ -14,37 +14,28 @@ from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.identity import comparison
 from jaxdist.run.identity.decision import ACCEPT, ANSWERS, REJECT, WARN, Situation, decide
-from jaxdist.run.identity.difference import Difference, Kind, Origin
+from jaxdist.run.identity.difference import Difference, Kind
 
 HARMLESS_KINDS = [Kind.MONITORING, Kind.EXECUTION, Kind.LENGTH]
 SITUATIONS = st.sampled_from(Situation)
 
 
-def make_differences(kinds, is_certain=None):
-    certainty = st.booleans() if is_certain is None else st.just(is_certain)
+def make_differences(kinds):
     texts = st.text(max_size=3)
-    values = st.tuples(texts, st.sampled_from(kinds), texts, st.sampled_from(Origin), certainty)
+    values = st.tuples(texts, st.sampled_from(kinds), texts, st.booleans())
     return values.map(lambda fields: Difference(*fields))
 
 
 @given(st.lists(make_differences(HARMLESS_KINDS)), st.lists(make_differences(Kind)), SITUATIONS)
 def test_harmless_differences_change_no_answer(harmless, others, situation):
-    assert decide(harmless, situation).answer is ACCEPT
-    assert (
-        decide([*harmless, *others, *harmless], situation).answer
-        is decide(others, situation).answer
-    )
+    assert decide(harmless, situation) is ACCEPT
+    assert decide([*harmless, *others, *harmless], situation) is decide(others, situation)
 
 
-@given(make_differences([Kind.RESULT], True), st.lists(make_differences(Kind)), SITUATIONS)
+@given(make_differences([Kind.RESULT]), st.lists(make_differences(Kind)), SITUATIONS)
 def test_nothing_hides_a_change_of_the_result(change, others, situation):
-    least = WARN if situation in (Situation.FORCED, Situation.UNFINISHED) else REJECT
-    assert decide([*others, change], situation).answer >= least
-
-
-@given(st.lists(make_differences(Kind, False)), SITUATIONS)
-def test_uncertain_differences_strand_no_run(differences, situation):
-    assert decide(differences, situation).answer <= WARN
+    least = WARN if situation is Situation.FORCED else REJECT
+    assert decide([*others, change], situation) >= least
 
 
 def test_the_manual_has_the_table_of_the_code():

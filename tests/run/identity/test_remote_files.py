@@ -83,10 +83,16 @@ def make_experiment(url, steps):
 
 
 def train(url, steps):
-    """Returns the warnings."""
-    with collect_warnings() as warnings:
-        assert jd.train(make_experiment(url, steps), "run", verbose=False).step == steps
-    return warnings
+    """Returns the error for which the run has needed force, in a list."""
+    errors = []
+    try:
+        outcome = jd.train(make_experiment(url, steps), "run", verbose=False)
+    except jd.Refused as error:
+        errors.append(str(error))
+        with collect_warnings():
+            outcome = jd.train(make_experiment(url, steps), "run", resume="force", verbose=False)
+    assert outcome.step == steps
+    return errors
 
 
 def replace_later_shards(url, source):

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import re
 from pathlib import Path
 
 import jax
@@ -87,24 +88,24 @@ def test_options_are_judged_by_their_effect_and_not_by_their_names():
 
 
 @pytest.mark.slow
-def test_more_epochs_warn_of_their_schedule_and_hide_no_other_change(capsys):
+def test_more_epochs_under_a_schedule_need_force_and_hide_no_other_change(capsys):
     assert train("--decay") == 0
     assert train("--decay --epochs 2 --rate 0.2") == 2
     assert "--rate was 0.1 and is 0.2" in capsys.readouterr().err
-    Path("config.py").write_text(CONFIG.replace("jnp.sin", "jnp.tanh"))
     assert train("--decay --epochs 2") == 2
-    Path("config.py").write_text(CONFIG)
+    assert re.search("schedule .* would jump.* --resume force", capsys.readouterr().err)
     with pytest.warns(
-        jd.ResultWarning, match="after step 4: the training step .*steps was 4 and is 8"
+        jd.ResultWarning, match="after step 4: .*the training step .*steps was 4 and is 8"
     ):
-        assert train("--decay --epochs 2") == 0
+        assert train("--decay --epochs 2 --resume force") == 0
 
 
 def test_an_option_without_a_visible_effect_is_not_taken_for_harmless(capsys):
     with killed_at_first_save():
         train()
+    assert train("--later 2") == 2
     with pytest.warns(jd.ResultWarning, match=r"--later was 1\.0 and is 2\.0"):
-        assert train("--later 2") == 0
+        assert train("--later 2 --resume force") == 0
     assert train("--later 3 --save-every 1") == 2
     assert (
         "finished run of another experiment (--later was 2.0 and is 3.0" in capsys.readouterr().err
@@ -152,7 +153,7 @@ def test_a_new_injected_rate_applies_even_after_a_kill(is_old):
     with pytest.raises(jd.Refused, match=change):
         jd.train(inject(0.25), "run")
     with pytest.warns(jd.ResultWarning, match=change), killed_at_first_save(has_saved=False):
-        jd.train(inject(0.25, steps=12), "run")
+        jd.train(inject(0.25, steps=12), "run", resume="force")
     assert jd.train(inject(0.25, steps=12), "run").model.tolist() == [8 + 4 * 0.25] * 2
 
 
@@ -196,7 +197,7 @@ def test_accumulation_is_a_change_for_a_loss_that_draws_random_numbers():
 def test_a_run_that_has_stopped_early_is_finished_and_depends_on_its_evaluations():
     stop = jd.early_stopping("test/error", patience=1, min_delta=100)
     assert jd.train(make_experiment(stop=stop, steps=40), "run").step == 8
-    with pytest.raises(jd.Refused, match=r"finished run .*evaluate_every was 4 and is 2"):
+    with pytest.raises(jd.Refused, match="evaluate_every was 4 and is 2"):
         jd.train(make_experiment(stop=stop, steps=40, evaluate_every=2), "run")
 
 
@@ -214,9 +215,10 @@ def test_later_batches_of_a_loader_are_compared_or_named_as_uncompared(monkeypat
     with pytest.raises(jd.Refused, match="the training data of step 4"):
         jd.sweep(lambda seed: with_batches(5, seed), "sweep", seeds=2)
     monkeypatch.setattr("jaxdist.run.identity.batch_digests.MAX_REPLAY_SECONDS", 0)
-    with pytest.warns(jd.ResultWarning, match="compared only up to step 1 of 8"):
-        jd.train(with_batches(5), "run")
-    with pytest.warns(jd.ResultWarning, match="after step 8: the training data of step 4"):
+    lines = []
+    jd.train(with_batches(5), "run", log=lines.append)
+    assert any("compared only up to step 1 of 8" in line for line in lines)
+    with pytest.raises(jd.Refused, match="the training data of step 4"):
         jd.train(dataclasses.replace(with_batches(5), steps=12), "run")
 
 
@@ -337,7 +339,9 @@ def test_a_run_measures_its_split_only_with_new_code(monkeypatch):
     assert len(calls) == 2
 
     with pytest.warns(jd.ResultWarning) as caught:
-        jd.train(with_parts(lambda w, x: jnp.square(x @ w - 1).max(), 1, steps=8), "run")
+        jd.train(
+            with_parts(lambda w, x: jnp.square(x @ w - 1).max(), 1, steps=8), "run", resume="force"
+        )
     assert any("write workers=1, spread_examples=True" in str(x.message) for x in caught)
 
 
@@ -381,7 +385,7 @@ def test_the_error_has_the_old_and_the_new_value(make, old, new, words):
 
 
 @pytest.mark.slow
-def test_one_edited_example_of_a_large_array_is_noticed_or_else_a_warning_says_so(monkeypatch):
+def test_one_edited_example_of_a_large_array_is_noticed_or_else_the_log_says_so(monkeypatch):
     monkeypatch.setattr(digests, "WHOLE_BYTES", 8)
     monkeypatch.setattr(digests, "BLOCKS", 2)
     experiment = with_stream(batch_size=4, seed=0)
@@ -394,8 +398,9 @@ def test_one_edited_example_of_a_large_array_is_noticed_or_else_a_warning_says_s
 
     monkeypatch.setattr(digests, "WHOLE_EXAMPLES_BYTES", 100)
     jd.train(experiment, "larger", verbose=False)
-    with pytest.warns(jd.ResultWarning, match="only a sample of these large training data"):
-        jd.train(with_stream(edited, batch_size=4, seed=0), "larger", verbose=False)
+    lines = []
+    jd.train(with_stream(edited, batch_size=4, seed=0), "larger", log=lines.append)
+    assert any("only a sample of these large training data" in line for line in lines)
 
 
 @pytest.mark.slow
@@ -405,15 +410,9 @@ def test_a_finished_run_says_that_large_evaluation_data_are_only_sampled(monkeyp
     large = jd.tasks.evaluation.mean(lambda w, x: {"output": x[:, 0]}, np.concatenate([X, X]))
     experiment = make_experiment(task=make_task()._replace(evaluations={"large": large}))
     jd.train(experiment, "run", verbose=False)
-    with pytest.warns(jd.ResultWarning, match="only a sample of these large evaluation data"):
-        jd.train(experiment, "run", verbose=False)
-
-
-@pytest.mark.slow
-def test_more_epochs_under_a_schedule_name_the_schedule_and_the_way_out():
-    assert train("--decay") == 0
-    with pytest.warns(jd.ResultWarning, match="schedule .* jumps here.* --resume overwrite"):
-        assert train("--decay --epochs 2") == 0
+    lines = []
+    jd.train(experiment, "run", log=lines.append)
+    assert any("only a sample of these large evaluation data" in line for line in lines)
 
 
 @pytest.mark.slow
@@ -438,8 +437,7 @@ def test_another_metric_of_the_loss_is_harmless_and_another_loss_beside_it_is_no
         with killed_at_first_save():
             jd.train(make_experiment(), "run", verbose=False)
     folder = "whole" if is_finished else "run"
-    with pytest.warns(jd.ResultWarning, match="the loss reports other metrics now"):
-        outcome = jd.train(with_metric(1), folder, verbose=False)
+    outcome = jd.train(with_metric(1), folder, verbose=False)
     np.testing.assert_allclose(outcome.params, expected, rtol=1e-6)
     with pytest.raises(jd.Refused, match="the training step"):
         jd.train(with_metric(3), folder, verbose=False)

@@ -132,7 +132,7 @@ def with_examples(examples, steps):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cause", ["last bit", "other chip", "earlier release"])
-def test_rounding_gives_one_warning_and_other_data_are_rejected(cause):
+def test_rounding_is_accepted_in_silence_and_other_data_are_rejected(cause):
     jd.train(with_examples(X, 4), "run")
     record = read_record(Path("run"))
     rounded = np.nextafter(X, np.float32(9))
@@ -144,11 +144,8 @@ def test_rounding_gives_one_warning_and_other_data_are_rejected(cause):
         record["fingerprint"]["versions"]["jax"] = "0.1"
     Path("run/experiment.json").write_text(json.dumps(record))
 
-    with collect_warnings() as warnings:
-        jd.train(with_examples(rounded, 8), "run")
-        jd.train(with_examples(rounded, 12), "run")
-    assert len(warnings) == 1
-    assert "rounding" in warnings[0]
+    jd.train(with_examples(rounded, 8), "run")
+    assert "changes" not in read_record(Path("run"))
     with pytest.raises(jd.Refused, match="the data differ"):
         jd.train(with_examples(1.01 * X, 16), "run")
 
@@ -175,7 +172,7 @@ UNSEEDED = {
 @pytest.mark.essential_first
 @pytest.mark.parametrize("is_same_object", [False, True])
 @pytest.mark.parametrize("name", UNSEEDED)
-def test_an_unseeded_loader_continues_and_says_so_once(name, is_same_object):
+def test_an_unseeded_loader_continues_and_says_so_once(name, is_same_object, monkeypatch):
     task = make_task()._replace(stream=UNSEEDED[name]())
     with killed_at_first_save():
         jd.train(make_experiment(task=task), "run")
@@ -183,20 +180,25 @@ def test_an_unseeded_loader_continues_and_says_so_once(name, is_same_object):
         task.stream.batch(30 if name == "generator" else 0)  # It has prefetched batches.
     else:
         task = task._replace(stream=UNSEEDED[name]())
+    if name == "generator" and not is_same_object:  # Nothing shows that it has no seed.
+        with pytest.raises(jd.Refused, match="there is no seed"):
+            jd.train(make_experiment(task=task), "run")
+        monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    lines = []
     with collect_warnings() as warnings:
-        outcome = jd.train(make_experiment(task=task), "run")
+        outcome = jd.train(make_experiment(task=task), "run", log=lines.append)
     assert outcome.history["step"].tolist() == [*range(1, 9)]
-    assert len(warnings) == 1
-    assert re.search("fresh|no seed", warnings[0])
+    assert len(warnings) <= 1
+    assert any("fresh" in line for line in lines)
 
 
 @pytest.mark.parametrize("name", ["epochs", "own stream"])
 def test_a_finished_run_says_only_that_unseeded_data_cannot_be_compared(name):
     for expected in (0, 1):
-        with collect_warnings() as warnings:
-            jd.train(make_experiment(task=make_task()._replace(stream=UNSEEDED[name]())), "run")
-        assert len(warnings) == expected
-    assert "cannot be compared" in warnings[0]
+        lines = []
+        task = make_task()._replace(stream=UNSEEDED[name]())
+        jd.train(make_experiment(task=task), "run", log=lines.append)
+        assert sum("cannot be compared" in line for line in lines) == expected
 
 
 @pytest.mark.slow
@@ -212,8 +214,9 @@ def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
     assert train("--workdir base --rate 0.5") == 0
     assert train("--init-from base") == 2
     assert "trained again" in capsys.readouterr().err
+    assert train("--init-from base --steps 6") == 2
     with pytest.warns(jd.ResultWarning, match="has no effect"):
-        assert train("--init-from base --steps 6") == 0
+        assert train("--init-from base --steps 6 --resume force") == 0
     assert jd.load_model("my run").params == 10
     assert train("--init-from base --resume overwrite") == 0
     assert jd.load_model("my run").params == 6
@@ -221,14 +224,14 @@ def test_a_source_is_known_by_its_checkpoint_and_not_by_its_name(capsys):
 
 @pytest.mark.slow
 @pytest.mark.essential
-def test_the_same_command_returns_a_finished_run_whose_source_has_trained_further():
+def test_a_run_whose_source_has_trained_further_is_kept_by_naming_the_step(capsys):
     assert train("--workdir base") == 0
     assert train("--init-from base") == 0
     assert train("--workdir base --steps 6") == 0
-    with pytest.warns(jd.ResultWarning, match="step 4 of .*base, which has trained further"):
-        assert train("--init-from base") == 0
-    assert jd.load_model("my run").params == 8
+    assert train("--init-from base") == 2
+    assert re.search("has trained further.* --init-from-step 4", capsys.readouterr().err)
     assert train("--init-from base --init-from-step 4") == 0
+    assert jd.load_model("my run").params == 8
     assert train("--init-from base --init-from-step 6") == 2
 
 

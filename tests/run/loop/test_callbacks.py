@@ -77,7 +77,9 @@ def test_scores_of_an_earlier_evaluation_do_not_compete(tmp_path):
         lambda w, x: {"distance": 100 - w + 0 * x}, X, better="lower"
     )
     task = first.task._replace(evaluations={"test": farther})
-    jd.train(dataclasses.replace(first, task=task, steps=8), tmp_path, log=lines.append)
+    jd.train(
+        dataclasses.replace(first, task=task, steps=8), tmp_path, resume="force", log=lines.append
+    )
     assert jd.load_model(tmp_path, step="best").step == 8
 
 

@@ -141,7 +141,7 @@ def test_a_resumed_run_shares_the_tasks_weights_only_if_they_are_the_stored_ones
     longer = experiment_of(
         test, base=base, samples=lambda params, key: seen.append(params["base"]) or {}
     )
-    jd.train(longer, tmp_path, log=lines.append)
+    jd.train(longer, tmp_path, resume="force", log=lines.append)
     np.testing.assert_array_equal(seen[0], BASE)
     assert (buffers(base)[0] in buffers(seen[0])) == is_same
 

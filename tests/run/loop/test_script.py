@@ -267,7 +267,6 @@ def test_a_run_resumes_with_another_size_of_fsdp(made, tmp_path):
     resumed = jd.train(whole, tmp_path / "cut", log=messages.append)
     assert any("resuming: step 7" in line for line in messages)
     assert not [line for line in messages if "changed" in line]
-    assert any("the initial parameters cannot be compared" in line for line in messages)
     expected = jd.train(whole, tmp_path / "whole", log=quiet)
     np.testing.assert_allclose(resumed.last["loss"], expected.last["loss"], rtol=1e-5)
 

@@ -138,12 +138,10 @@ def test_an_edit_that_computes_the_same_keeps_the_run_and_both_texts(train, tmp_
 
 
 @pytest.mark.slow
-def test_a_run_of_another_jax_continues_with_one_warning_unless_its_numbers_differ(train, tmp_path):
+def test_a_run_of_another_jax_continues_in_silence_unless_its_numbers_differ(train, tmp_path):
     edit_record(tmp_path / "run", as_of_another_jax)
     assert "0.1 then, 0.3 now" in train(CONFIG.replace("(0.1, DROPS", "(0.3, DROPS"), 2)
-    with pytest.warns(jd.ResultWarning, match="training step.*other versions") as warnings:
-        assert "resuming" in train(BASELINE, 0, "--steps", "6")
-    assert sum("versions" in str(x.message) for x in warnings) == 1
+    assert "resuming" in train(BASELINE, 0, "--steps", "6")
     assert "resuming" in train(BASELINE, 0, "--steps", "8")
 
 
@@ -193,10 +191,10 @@ def test_a_script_resumes_with_another_rate_and_records_it(tmp_path):
     with pytest.raises(jd.Refused, match=re.escape(step)):
         jd.train(scripted(rate=0.001), tmp_path)
     assert run_folder.read_record(tmp_path) == first
-    step += ", while steps was 2 and is 3"
+    step += ", while steps was 2 and is 3, so a schedule that depends on them would jump"
     for _ in range(2):  # The second call returns the finished run, with its warning.
         with pytest.warns(jd.ResultWarning, match=re.escape(f"changed after step 2: {step}")):
-            jd.train(scripted(rate=0.001, steps=3), tmp_path)
+            jd.train(scripted(rate=0.001, steps=3), tmp_path, resume="force")
     record = run_folder.read_record(tmp_path)
     assert record["changes"] == [{"step": 2, "changed": step, "of_evaluations": False}]
 

@@ -32,7 +32,18 @@ def errors(w, y):
     return {"loss": (w - y) ** 2 / 2}
 
 
-def site(root, number, algorithm=FEDERATED, *, joint=(), task=(), lines=None, steps=4, **options):
+def site(
+    root,
+    number,
+    algorithm=FEDERATED,
+    *,
+    joint=(),
+    task=(),
+    lines=None,
+    steps=4,
+    resume="auto",
+    **options,
+):
     made = jd.tasks.Task(
         init=lambda key: jnp.zeros(()),
         loss_fn=lambda w, y, key: (errors(w, y)["loss"].mean(), {}),
@@ -47,7 +58,9 @@ def site(root, number, algorithm=FEDERATED, *, joint=(), task=(), lines=None, st
     )
     options |= {"steps": steps, "workers": 4, "writers": (), "evaluate_every": 2, "joint": place}
     experiment = jd.Experiment(algorithm=algorithm, task=made, **options)
-    return jd.train(experiment, root / str(number), log=([] if lines is None else lines).append)
+    return jd.train(
+        experiment, root / str(number), resume=resume, log=([] if lines is None else lines).append
+    )
 
 
 def both(function):
@@ -96,7 +109,9 @@ def test_pooled_metrics_stop_all_sites_and_choose_their_best_model(tmp_path):
             jd.load_model(outcome.folder, step="best").params, model_at(8), rtol=1e-6
         )
     assert train(1).step == 12
-    longer = partial(train, steps=42, stop=jd.early_stopping("valid/loss", patience=4))
+    longer = partial(
+        train, steps=42, resume="force", stop=jd.early_stopping("valid/loss", patience=4)
+    )
     assert [x.step for x in both(longer)] == [16, 16]
 
 

@@ -56,11 +56,10 @@ def test_more_steps_give_the_curve_of_a_run_that_had_them_from_the_start(shell, 
 def test_a_schedule_that_depends_on_the_steps_is_named(shell, tmp_path, standard_promotion):
     (tmp_path / "small.py").write_text(SCHEDULED)
     shell("sweep small.py --seeds 2 --steps 4 --workdir paper")
-    with pytest.warns(jd.ResultWarning, match="--steps was 4 and is 8"):
-        out = shell("sweep small.py --seeds 2 --steps 8 --workdir paper")
-    warning = "seed=0 and 1 more, changed after step 4: the training step"
-    assert warning in out
-    assert warning in shell("compare paper")
+    out = shell("sweep small.py --seeds 2 --steps 8 --workdir paper", 2)
+    assert "--steps was 4 and is 8, so a schedule that depends on them would jump" in out
+    shell("sweep small.py --seeds 2 --steps 8 --workdir paper --resume overwrite")
+    assert jd.load_model(tmp_path / "paper" / "seed=1").step == 8
 
 
 def test_a_script_resumes_with_more_steps(tmp_path):

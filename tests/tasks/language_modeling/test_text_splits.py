@@ -89,7 +89,7 @@ def test_a_resumed_run_notices_one_changed_token(tmp_path):
         experiment = jd.Experiment(
             algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=steps, workers=1
         )
-        jd.train(experiment, tmp_path / "run", log=log.append)
+        jd.train(experiment, tmp_path / "run", resume="force", log=log.append)
     assert re.search("changed after step 1.*: the training data", "\n".join(log))
     assert "in 2 steps the model sees the training data 0.00139 times" in log
 
