@@ -24,7 +24,7 @@ from typing import NamedTuple
 
 import jaxdist as jd
 from benchmarks.fault_tolerance import soak
-from jaxdist.processes.lifecycle import goodput, heartbeats
+from jaxdist.processes.lifecycle import goodput, heartbeats, protocol
 from jaxdist.storage import metric_records
 
 WORKERS, SAVE_EVERY = 12, 1000
@@ -122,7 +122,7 @@ def under_fire(options: argparse.Namespace, folder: Path, log: Path) -> list[Cyc
         for process in launchers:
             process.send_signal(signal.SIGTERM)
         codes = [process.wait() for process in launchers]
-        if any(codes):
+        if set(codes) - {0, protocol.RESTART}:
             raise SystemExit(f"the run under fire failed: {log.read_text()[-2000:]}")
     return times
 

@@ -20,12 +20,12 @@ from jaxdist.checkpoint.writing import PreparedState as PreparedState
 from jaxdist.checkpoint.writing import prepare_state as prepare_state
 from jaxdist.checkpoint.writing import write as write
 from jaxdist.errors import NothingIntact as NothingIntact
+from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.storage import paths
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_period
-from jaxdist.utils.result_warnings import warn
 
 
 @under_any_mesh
@@ -36,12 +36,13 @@ def save(
     *,
     extra: dict[str, Any] | None = None,
     keep: int | None = None,
+    rolled_back: bool = False,
 ) -> None:
     """Saves a state, and returns when it is on disk and verifiable.
 
     With several processes, all must call this function, with a `directory` that all hosts share. The remains
     of interrupted saves are removed first. If the step exists but is damaged, its directory is renamed to
-    `<step>.refused-<n>`. If the directory has a later step, a warning says that `restore` will take that one.
+    `<step>.refused-<n>`.
 
     Args:
       directory: holds one directory per step; created if missing. A path, or a URL such as `gs://bucket/run`.
@@ -49,11 +50,13 @@ def save(
       state: a `State` or any pytree of JAX arrays, including keys made by `jax.random.key`.
       extra: a dict to store with the state; it must survive a round trip through JSON.
       keep: how many of the newest steps to keep, including this one; None keeps all.
+      rolled_back: whether the loop has gone back to an earlier checkpoint. The saved steps from this one on
+        are then renamed like damaged ones, so that `restore` takes this one.
 
     Raises:
       NotFinite: a leaf contains NaN; the message names the leaf and the worker. Nothing was changed.
-      Refused: a leaf is not a JAX array, JSON would change `extra`, or an intact step of this number exists.
-        Nothing was changed.
+      Refused: a leaf is not a JAX array, JSON would change `extra`, or an intact step of this or a higher
+        number exists. Nothing was changed.
       NoRoom: the step could not be written, usually because the disk is full. Its files are removed; earlier
         steps are unchanged.
 
@@ -70,15 +73,24 @@ def save(
     if keep is not None:
         keep = check_period("keep", keep)
     paths.check_for_checkpoints(paths.folder(directory))
-    write(directory, step, prepare_state(state, extra=extra), keep=keep)
+    prepared = prepare_state(state, extra=extra)
+    if rolled_back:
+        step_folders.set_aside(directory, after=step - 1)
+    else:
+        _check_no_later_step(directory, step)
+    write(directory, step, prepared, keep=keep)
 
-    if not coordinator.is_first():
-        return
-    newest = max(step_folders.steps(directory), default=step)
-    if newest > step:
-        warn(
-            f"step {step} is saved, but {directory} also has step {newest}, which a restore will take "
-            f"instead; write restore(..., step={step}), or save a new training in another folder"
+
+def _check_no_later_step(directory: str | os.PathLike[str], step: int) -> None:
+    """Rejects a step that `restore` would pass over. A damaged one, from which a loop falls back, is none."""
+    newest = None
+    if coordinator.is_first() and max(step_folders.steps(directory), default=step) > step:
+        newest = step_folders.latest(directory)
+    newest = coordinator.broadcast_json("newest step", newest)
+    if newest is not None and newest > step:
+        raise Refused(
+            f"{directory} already holds step {newest}, which a restore would take in place of step {step}: "
+            "save a new training in another folder, or write rolled_back=True if the loop has gone back"
         )
 
 

@@ -72,7 +72,7 @@ def run(
         both and the names of the classes or columns, which jd.load_model reads; transformers opens the folder
         of a language model too
       workdir: the run folder, as an option instead of an argument
-      step: the step of the checkpoint, or best (default: the newest intact one)
+      step: the step of the checkpoint, or best (default: the last one of a finished run)
       config: the run's config; needed for a run of an earlier release if the config has changed
       int8: quantize the weights to 8-bit integers, each NAME with a factor NAME.scale, and evaluate the model
         before and after
@@ -89,6 +89,7 @@ def run(
     if worker is not None and (int8 or config):
         raise Refused("--worker with --int8 or --config: expected one of them")
     from jaxdist.run.export import model_files, model_folder
+    from jaxdist.run.export.unfinished_runs import find_final_step
     from jaxdist.run.record.run_folder import read_record
     from jaxdist.run.state.best_checkpoint import resolve_step
     from jaxdist.storage.run_files import FIELDS
@@ -96,7 +97,7 @@ def run(
     if not _is_file(to) and not (transformers or adapter or bfloat16):
         model_folder.check_folder(to)
     record = read_record(folder, near=config)
-    step = resolve_step(folder, step)
+    step = find_final_step(folder) if step is None else resolve_step(folder, step)
     if record.get(FIELDS, {}).get("privacy") and not privacy_status.read(folder):
         warn(
             f"{folder / privacy_status.STATUS_FILE} is missing, so the export has no privacy statement"

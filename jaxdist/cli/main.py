@@ -102,7 +102,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         3: all checkpoints are damaged
         70: an unexpected error; its traceback is on stderr, and in the run's folder if there is one
         74: the disk is full or gone
-        75: stopped and saved, to be restarted by the supervisor or scheduler
+        75: stopped and saved, or stuck; the same command resumes the run
         130: interrupted
         141: the output was closed, as by `| head`; train, launch and sweep continue instead
     """

@@ -44,7 +44,7 @@ def run(
       decimal: the decimal separator, if neither this file nor the training files show it
       day_first: whether 01/02/2024 is in February, if neither this file nor the training files show it
       use_accelerators: use the TPUs of a single host, and GPUs that are in use
-      step: the step of the checkpoint, or best (default: the newest intact one)
+      step: the step of the checkpoint, or best (default: the last one of a finished run)
     """
     accelerators.choose_devices(use_accelerators=use_accelerators)
     is_named = to is not None
@@ -55,6 +55,10 @@ def run(
             f"--to {to} would overwrite the input; write --to {to.stem}_predicted{to.suffix}"
         )
     paths.check_writable(to.parent)
+    if step is None:
+        from jaxdist.run.export.unfinished_runs import find_final_step
+
+        step = find_final_step(run_folder)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
     made = results(
         run_folder,

@@ -13,6 +13,7 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import LOCAL_FOLDER
+from jaxdist.processes.lifecycle import protocol
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
 from jaxdist.utils import terminal
@@ -99,7 +100,7 @@ def run(
         options += ["--one-by-one"] if one_by_one else []
         again = ["jaxdist", "sweep", config, *arguments, *options, "--workdir", str(folder)]
         printing.row("to continue", shlex.join(conceal_words(again)))
-        return 0
+        return protocol.RESTART
     print(text)
     printing.row("run folders", folder)
     return 0

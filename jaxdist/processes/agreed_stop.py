@@ -6,6 +6,7 @@ that have begun. Here a thread of each process waits for a notice, so a step cos
 
 import contextlib
 import threading
+import time
 from typing import NamedTuple, Self
 
 from jaxdist.processes import coordinator
@@ -16,6 +17,28 @@ ANSWER_SECONDS = 60.0
 LISTEN_MILLISECONDS = 3_600_000
 REQUESTED = "requested"
 CLOSED = "closed"
+# The first error of a launch is reported and decides on a restart, so the other processes wait with theirs.
+YIELD_SECONDS = 10.0
+
+
+class AgreedFailure(Exception):
+    """All processes raise this at the same step if one has failed, so that they can still save.
+
+    Args:
+      problem: says which process has failed.
+      error: the error of this process, if it has one.
+    """
+
+    def __init__(self, problem: str, error: Exception | None) -> None:
+        super().__init__(problem)
+        self._error = error
+
+    def wait_for_error(self) -> Exception:
+        """The error with which this process ends, once all have saved."""
+        if self._error is not None:
+            return self._error
+        time.sleep(YIELD_SECONDS)
+        return RuntimeError(f"{self}; its own error says why")
 
 
 class Stop(NamedTuple):
@@ -65,15 +88,10 @@ class StopAgreement:
             if not self._is_closed:
                 self._start_round(REQUESTED)
 
-    def stops_before(self, steps: range) -> bool:
-        """Whether `begin` would return a stop."""
-        with self._changed:
-            return self._stop is not None and self._stop.step == steps.start
-
     def begin(self, steps: range) -> Stop | None:
         """Notes that this process takes these steps, unless it returns the stop that comes before them."""
         with self._changed:
-            if self.stops_before(steps):
+            if self._stop is not None and self._stop.step == steps.start:
                 return self._stop
             self._begun_steps = steps.stop
             return None

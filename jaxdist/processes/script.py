@@ -1,6 +1,5 @@
 """What a user's script needs to run in several processes: `initialize` and `print_once`."""
 
-import atexit
 import os
 import sys
 import time
@@ -12,7 +11,7 @@ from typing import Any, NoReturn
 import jax
 
 from jaxdist.errors import Refused
-from jaxdist.processes import coordinator, signals, threads
+from jaxdist.processes import coordinator, threads
 from jaxdist.processes.lifecycle import environment, exits, protocol
 from jaxdist.utils import terminal
 from jaxdist.utils.result_warnings import warn
@@ -57,8 +56,6 @@ def initialize() -> None:
             )
 
     threads.size_pool()
-    if exits.has_scheduler():
-        atexit.register(_exit_if_unfinished)
 
 
 def print_once(*values: object, **options: Any) -> None:
@@ -115,14 +112,6 @@ def _exit_after_error(
     if isinstance(error, Refused):
         _flush_and_exit(protocol.REFUSAL)
     _flush_and_exit(protocol.FAILED)
-
-
-def _exit_if_unfinished() -> None:
-    """Exits with `RESTART` if `jd.train` was stopped, because a scheduler would read 0 as finished."""
-    if signals.has_stopped_a_run():
-        # This waits for the others, which the scheduler kills after this exit.
-        jax.distributed.shutdown()
-        _flush_and_exit(protocol.RESTART)
 
 
 def _flush_and_exit(code: int) -> NoReturn:

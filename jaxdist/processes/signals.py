@@ -7,6 +7,7 @@ import itertools
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -16,14 +17,13 @@ from jax.experimental import multihost_utils
 
 from jaxdist.processes import coordinator
 from jaxdist.processes.lifecycle import protocol, stop_requests
+from jaxdist.processes.stop_point import agree_on_stop_point
 from jaxdist.type_aliases import Log
 from jaxdist.utils import notebooks, terminal
 
 # By signal, the handlers that `stop_requested` has replaced.
 _replaced_handlers: dict[int, Callable[[int, FrameType | None], object] | int | None] = {}
-# The signals that have told this process to stop, and would have ended it outside of a run.
-_stop_signals: list[int] = []
-# The signals of the latest run, which the script's own handlers have missed.
+# The signals that runs have caught in place of the script's own handlers.
 _missed_signals: list[int] = []
 # It is set from a request to stop until the end of the run.
 _is_stopping = threading.Event()
@@ -83,6 +83,10 @@ def stop_requested(log: Log) -> Iterator[Callable[[], bool]]:
             yield lambda: bool(received)
         return
     with _handle_signals(log, "all processes save the same step", forward_to_jax=True):
+        if not jax.config.values["jax_enable_preemption_service"]:
+            with agree_on_stop_point(is_stop_pending) as stop:
+                yield stop
+            return
         sync_points = itertools.count()  # JAX needs consecutive step numbers.
         yield lambda: multihost_utils.reached_preemption_sync_point(next(sync_points))
 
@@ -177,10 +181,7 @@ def _handle_signals(log: Log, effect: str, *, forward_to_jax: bool) -> Iterator[
         receiver.close()
         _is_stopping.clear()
         _notice_keys.clear()
-        _missed_signals[:] = dict.fromkeys(received_signals)
-        _stop_signals.extend(
-            number for number in received_signals if previous_handlers[number] == signal.SIG_DFL
-        )
+        _missed_signals.extend(received_signals)
 
 
 def _receive_stop_requests(receiver: socket.socket, caught_signals: list[int]) -> Iterator[int]:
@@ -193,53 +194,47 @@ def _receive_stop_requests(receiver: socket.socket, caught_signals: list[int]) -
 
 
 @contextlib.contextmanager
-def forward_signals() -> Iterator[None]:
+def forward_signals() -> Iterator[list[int]]:
     """Passes the signals that have stopped a run in this block on to the script's own handlers.
 
     This happens after the block, because a handler may exit. A Ctrl-C is meant only for the run.
+
+    Yields:
+      A list that afterwards has the signals without a handler, which would have ended this process.
     """
     _missed_signals.clear()
-    yield
-    while _missed_signals:
-        number = _missed_signals.pop(0)
+    unhandled_signals: list[int] = []
+    yield unhandled_signals
+
+    numbers = dict.fromkeys(_missed_signals)
+    _missed_signals.clear()
+    for number in numbers:
         handler = signal.getsignal(number)
-        if number != signal.SIGINT and callable(handler):
-            with _postpone_sigterm() if number in protocol.WARNINGS else contextlib.nullcontext():
-                handler(number, inspect.currentframe())
+        if handler == signal.SIG_DFL:
+            unhandled_signals.append(number)
+        elif number != signal.SIGINT and callable(handler):
+            handler(number, inspect.currentframe())
 
 
 @contextlib.contextmanager
-def _postpone_sigterm() -> Iterator[None]:
-    """A handler may raise SIGTERM to stop the run. That ends the script only when it begins another."""
-    if signal.getsignal(signal.SIGTERM) != signal.SIG_DFL or jax.process_count() > 1:
-        yield
-        return
-    signal.signal(signal.SIGTERM, lambda number, frame: _stop_signals.append(number))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-
-
-def has_stopped_a_run() -> bool:
-    """Whether a run caught a signal that would otherwise have ended this process."""
-    return bool(_stop_signals)
-
-
-def check_not_stopped(log: Log) -> None:
-    """Ends a script that was told to stop while it trained, and now begins another run.
-
-    A Ctrl-C ends only the run that it interrupts. If the script has a handler of its own, that decides.
+def end_script_if_stopped() -> Iterator[None]:
+    """`forward_signals` for a script, whose next lines must not take a stopped run for a finished one.
 
     Raises:
-      SystemExit: with the exit code of the signal, in all processes.
+      SystemExit: in all processes, with `protocol.RESTART`, if one has no handler for its signal.
     """
-    for last_signals in coordinator.all_gather_json("stops", _stop_signals[-1:]):
-        if not last_signals:
-            continue
-        (number,) = last_signals
-        log(
-            f"{signal.Signals(number).name} arrived during training: the run is saved, and no other run "
-            "starts; run the same script again to resume"
+    with forward_signals() as unhandled_signals:
+        yield
+
+    numbers = list(
+        itertools.chain(*filter(None, coordinator.all_gather_json("stops", unhandled_signals)))
+    )
+    if not numbers:
+        return
+    if coordinator.is_first():
+        name = signal.Signals(numbers[0]).name
+        message = (
+            f"{name} arrived during training: the run is saved; run the same script again to resume"
         )
-        raise SystemExit(protocol.signal_exit_code(number))
+        terminal.print_line(message, sys.stderr)
+    raise SystemExit(protocol.RESTART)

@@ -56,7 +56,8 @@ class Experiment(Generic[ModelT]):
       seed: the seed of the initial parameters and of the keys in each step.
       evaluate_every: steps between two evaluations, unless an evaluation has its own `every`. There is always
         one after the last step.
-      save_every: steps between two checkpoints. There is always one after the last step.
+      save_every: steps between two checkpoints. There is always one after the last step, after ten minutes
+        without one, and before an evaluation that takes more than ten seconds.
       report_every: steps between two reports. A report gathers the metrics of all steps since the last one in
         a single message, records them, and checks that they are finite. Between reports the processes
         communicate only for the algorithm. None means 10, or up to 100 if steps are very short or the

@@ -45,7 +45,9 @@ IS_LAST = "is_last"
 # Likewise: it is within a round, and its model is the aggregate of the workers. Without this mark, its model
 # is the global one, which is what a periodic evaluation has measured.
 HAS_ALL_STEPS = "has_all_steps"
-# Likewise: a stop has broken off the evaluation of its step, which the next start repeats.
+# Likewise: a callback has failed at its step. The next start calls it again.
+FAILED_CALLBACK = "failed_callback"
+# Likewise: it was saved before the end of its evaluation, which a start from it repeats.
 INTERRUPTED_EVALUATION = "interrupted_evaluation"
 # Likewise: a hook, such as the exchange of a site, has not finished its step, which the next start does.
 INTERRUPTED_HOOK = "interrupted_hook"

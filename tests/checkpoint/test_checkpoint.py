@@ -17,6 +17,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import jaxdist as jd
 from jaxdist import checkpoint
 from jaxdist.algorithms.base import State
+from jaxdist.checkpoint import writing
 from jaxdist.processes import keepalive
 from jaxdist.storage import manifest
 
@@ -392,8 +393,7 @@ def test_keep_retains_the_newest_and_ignores_abandoned_later_steps(two_steps, tm
     for step in (1, 2, 10):
         shutil.copytree(two_steps[0] / "1", tmp_path / str(step))
     for step in (3, 4):
-        with pytest.warns(jd.ResultWarning, match="also has step 10"):
-            checkpoint.save(tmp_path, step, state, keep=2)
+        writing.write(tmp_path, step, writing.prepare_state(state), keep=2)
     assert checkpoint.steps(tmp_path) == [3, 4, 10]
     assert sorted(p.name for p in tmp_path.iterdir()) == ["10", "3", "4"]
 

@@ -93,7 +93,7 @@ def test_a_job_continues_without_a_lost_host_and_with_it_when_it_is_back(tmp_pat
     for process in (first, second):
         process.terminate()
     ends = [runs.ended(process) for process in (first, second)]
-    assert [code for code, _, _ in ends] == [0, 0], ends
+    assert [code for code, _, _ in ends] == [75, 75], ends
     losses = [line["loss"] for line in runs.lines(folder)]
     calm = tmp_path / "calm"
     code, _, err = runs.ended(runs.launch(str(config), calm, "--steps", str(len(losses))))

@@ -74,7 +74,7 @@ def test_a_signal_in_the_middle_of_a_print_stops_the_run_and_breaks_nothing():
 @pytest.mark.parametrize(
     ("number", "code", "last"),
     [
-        (signal.SIGTERM, 143, "SIGTERM arrived during training"),
+        (signal.SIGTERM, 75, "stopped after step"),
         (signal.SIGINT, 0, "second run finished: True"),
     ],
 )
@@ -86,4 +86,4 @@ def test_a_script_saves_its_run_and_begins_another_only_after_ctrl_c(tmp_path, n
     assert (tmp_path / "second").exists() == (code == 0)
     # Nobody takes the parameters for those of a whole run.
     assert "the same call resumes the run" in ended.stdout
-    assert "ResultWarning: the run in" in ended.stderr
+    assert ("SIGTERM arrived" if code else "ResultWarning: the run in") in ended.stderr

@@ -133,7 +133,8 @@ def test_the_own_handler_gets_a_signal_once_the_run_is_saved(start, number, tmp_
     saved_steps = []
     with signal_after_a_step(number, monkeypatch) as handlers:
         handlers.append(lambda: saved_steps.append(jd.checkpoint.steps("runs/seed=0/checkpoints")))
-        STARTS[start]()
+        result = STARTS[start]()
+    assert result == 75 or not result.finished
     assert StoredRun.read(Path("runs/seed=0")).state == "interrupted"
     assert len(saved_steps) == 1
     assert 0 < saved_steps[0][-1] < 8
@@ -149,17 +150,6 @@ def test_the_handler_of_a_script_with_a_sweep_runs_after_the_save(tmp_path, monk
     assert not result.finished
     assert len(saved_steps) == 1
     assert 0 < saved_steps[0][-1] < 8
-
-
-def test_a_handler_that_raises_sigterm_ends_the_script_only_at_its_next_run(tmp_path, monkeypatch):
-    monkeypatch.setattr("jaxdist.processes.signals._stop_signals", [])
-    with signal_after_a_step(signal.SIGUSR1, monkeypatch) as handlers:
-        handlers.append(lambda: signal.raise_signal(signal.SIGTERM))
-        outcome = jd.train(make_experiment(), tmp_path)
-    assert not outcome.finished
-    assert outcome.step in jd.checkpoint.steps(tmp_path / "checkpoints")
-    with pytest.raises(SystemExit, match="143"):
-        jd.train(make_experiment(), tmp_path)
 
 
 @contextlib.contextmanager

@@ -24,6 +24,7 @@ def train(folder, steps=4, **fields):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_only_the_default_step_of_an_unfinished_run_gives_a_warning(tmp_path, capsys):
     run = tmp_path / "run"
     train(run)
@@ -35,7 +36,11 @@ def test_only_the_default_step_of_an_unfinished_run_gives_a_warning(tmp_path, ca
     assert [warning.filename for warning in caught] == [__file__]
     assert jd.load_model(run, step=2).step == 2
 
-    main(["export", str(run), "--to", str(tmp_path / "export")])
+    assert main(["export", str(run), "--to", str(tmp_path / "export")]) == 2
+    assert main(["predict", str(run), str(tmp_path / "rows.csv")]) == 2
+    assert capsys.readouterr().err.count("write --step 2") == 2
+    assert not (tmp_path / "export").exists()
+    assert main(["export", str(run), "--step", "2", "--to", str(tmp_path / "export")]) == 0
     assert "2 of 4" in capsys.readouterr().out
     assert jd.load_model(tmp_path / "export").step == 2
 

@@ -99,7 +99,7 @@ VARIABLES: dict[str, dict[str, str]] = {
     },
     "Set by jaxdist for its own processes": {
         "JAXDIST_RESTARTER": "The scheduler that restarts the run: `slurm` or `gke-jobset`. With it, a run "
-        "that was stopped and saved exits with [code 75](exit_codes.md), so that it is resumed.",
+        "marks the [exit codes](exit_codes.md) after which a restart would not help.",
         "JAXDIST_RESTARTS": "The number of restarts so far.",
         "JAXDIST_ERRORS": "The folder in which processes report errors to `jaxdist launch`.",
         "JAXDIST_JOB_FOLDER": "A shared folder in which the SLURM script finds the errors of a run that is "

@@ -6,7 +6,7 @@ from jaxdist.processes.lifecycle import protocol
 
 # By code: its meaning, and whether a supervisor restarts the run after it.
 CODES: dict[int, tuple[str, str]] = {
-    0: ("The command finished, or the run was stopped and saved.", "No."),
+    0: ("The command finished.", "No."),
     protocol.NOT_FINITE: (
         "A loss, gradient or parameter is NaN or infinite, or the loss has ended far above its start. "
         "Python itself also exits with 1 after an error that jaxdist could not handle.",
@@ -28,9 +28,9 @@ CODES: dict[int, tuple[str, str]] = {
         "No.",
     ),
     protocol.RESTART: (
-        "A process was stuck or frozen, or the JAX runtime failed. If `JAXDIST_RESTARTER` is set, a run "
-        "that was stopped and saved also exits with this code.",
-        "Yes.",
+        "The run was stopped and saved before its end, a process was stuck or frozen, or the JAX runtime "
+        "failed. The same command resumes the run.",
+        "Yes, except that `jaxdist launch` does not restart a run that was asked to stop.",
     ),
     protocol.INTERRUPTED: ("A second Ctrl-C ended the run without saving it.", "No."),
     protocol.UNREAD: ("The standard output was closed, for example by `| head`.", "-"),

@@ -12,7 +12,8 @@ FILES = {
     "resumed the run.",
     "config.py.txt": "A copy of the config, for reading. It is never executed.",
     "config.N.py.txt": "The earlier texts of a config that was edited without affecting the run.",
-    "metrics.jsonl": "The [metrics](#metrics), as one JSON object per step.",
+    "metrics.jsonl": "The [metrics](#metrics), as one JSON object per step. During a long evaluation, the "
+    "line of its step waits in `metrics.jsonl.held`.",
     "checkpoints/": "The newest two checkpoints (see `keep` in `jd.Experiment`), each in a folder named by "
     "its step, with checksums and the running totals of the metrics.",
     "model/": "What `jd.load_model` needs in addition to a checkpoint. If arrays have changed their role "

@@ -199,12 +199,14 @@ def has_scheduler() -> bool:
 def record_stop(step: int) -> int:
     """Records that the run stopped on request after saving `step`, and returns the exit code to use.
 
-    `jaxdist launch` learns from a file that the run was stopped, and does not restart it.
+    `jaxdist launch` learns from a file that the run was stopped. It does not restart the run, and exits with
+    `RESTART` in place of its processes.
     """
-    if is_supervised():
-        with contextlib.suppress(OSError):
-            Path(os.environ[protocol.ERRORS_FOLDER], protocol.STOPPED).write_text(str(step))
-    return protocol.RESTART if has_scheduler() else 0
+    if not is_supervised():
+        return protocol.RESTART
+    with contextlib.suppress(OSError):
+        Path(os.environ[protocol.ERRORS_FOLDER], protocol.STOPPED).write_text(str(step))
+    return 0
 
 
 def format_error(report: ErrorReport) -> str:

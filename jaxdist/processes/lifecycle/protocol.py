@@ -35,7 +35,7 @@ RESTARTS = retries.RESTARTS
 # processes of a job. Only `jaxdist launch` sets it.
 FORK_SERVER = "JAXDIST_FORK_SERVER"
 # The scheduler that restarts the job by its exit code: "slurm" or "gke-jobset". Set by the scripts of `launch
-# --on`. A run that was asked to stop then exits with RESTART, because after 0 it would never be resumed.
+# --on`. A process then marks an error after which a restart would not help (REFUSED_FILE).
 RESTARTER = "JAXDIST_RESTARTER"
 # A folder that all hosts share, in which the batch script of SLURM finds ERROR and REFUSED_FILE of a run in
 # object storage. Set by this script.
@@ -56,7 +56,7 @@ TEST_FAULTS = "JAXDIST_TEST_FAULTS"
 FAULT_PLAN = "JAXDIST_FAULT_PLAN"
 TEST_VERSIONS = "JAXDIST_TEST_VERSIONS"
 
-# --- Exit codes of a process, by which its supervisor decides on a restart. 0: done, or stopped and saved.
+# --- Exit codes of a process, by which its supervisor decides on a restart. 0: done.
 
 # A value was not finite. Python and faulthandler also exit with 1, after errors that jaxdist did not handle.
 NOT_FINITE = 1
@@ -69,7 +69,7 @@ FAILED = 70
 # The disk is full or gone, or another run uses the folder.
 NO_ROOM = 74
 # Running the same command again continues the run (EX_TEMPFAIL): a process was stuck, JAX's runtime failed,
-# or, with a RESTARTER, the run was asked to stop and has saved.
+# or the run was asked to stop and has saved.
 RESTART = 75
 # Stopped at once by Ctrl-C, without saving. As in a shell, 128 + n means: ended by signal n.
 INTERRUPTED = 130

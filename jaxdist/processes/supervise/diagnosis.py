@@ -36,7 +36,7 @@ class AttemptEnd(NamedTuple):
     Launchers of an elastic job send it to each other as a list, so the order of the fields must stay.
 
     Attributes:
-      code: the exit code for the user, which is 0 if all processes succeeded.
+      code: that of the first failure, or 0 if all processes succeeded.
       cause: which process failed and why, in a few words.
       may_restart: whether a restart may help.
       details: text to print last, such as a traceback, each line tagged with its process.
@@ -52,6 +52,11 @@ class AttemptEnd(NamedTuple):
     error_key: ErrorKey | None = None
     stopped: bool = False
     process: int | None = None
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code of the launcher, by which a stopped run is no success."""
+        return protocol.RESTART if self.stopped else self.code
 
 
 def diagnose_clean_exit(errors_folder: Path, received_signals: list[int]) -> AttemptEnd:

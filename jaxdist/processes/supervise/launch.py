@@ -47,8 +47,8 @@ def launch(
       max_restarts: the job gives up after more failures in a row than this without a new checkpoint.
 
     Returns:
-      The exit code. It is 0 if the run is done, or has stopped and saved. Otherwise it is the code of the
-      process that failed first.
+      The exit code. It is 0 if the run is done, and 75 if it has stopped and saved. Otherwise it is the code
+      of the process that failed first.
 
     Raises:
       Refused: a count is out of range, or the folder has another supervisor.
@@ -108,7 +108,7 @@ class _Supervisor:
             self._log_end(end, step)
             if end.code == 0 or self.received_signals or not end.may_restart:
                 log(end.details)
-                return end.code
+                return end.exit_code
 
             reason = failures.add(end, step)
             if reason:
@@ -172,6 +172,9 @@ class _Supervisor:
         handled_count = 0
         while True:
             exit_codes = [process.poll() for process in processes]
+            if self.is_script and (errors_folder / protocol.STOPPED).exists():
+                # With this code `jd.train` ends a script whose run it has saved.
+                exit_codes = [0 if code == protocol.RESTART else code for code in exit_codes]
             if len(self.received_signals) > handled_count:
                 if handled_count or self.received_signals[0] in ABORT_SIGNALS:
                     return diagnosis.diagnose_interrupt(

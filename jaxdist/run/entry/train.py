@@ -12,6 +12,7 @@ from typing import Any
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
 from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.processes.lifecycle import exits
 from jaxdist.run.config.config_file import read_data_version, read_earlier_version
 from jaxdist.run.config.operational import apply_options
 from jaxdist.run.entry.train_config import train_config
@@ -30,7 +31,7 @@ from jaxdist.utils.arguments import log_of
 
 
 @under_any_mesh
-@signals.forward_signals()
+@signals.end_script_if_stopped()
 @terminal.outlive_reader()
 def train(
     experiment: Experiment[ModelT],
@@ -43,8 +44,8 @@ def train(
 ) -> Outcome[ModelT]:
     """Trains an experiment, or resumes it from the newest checkpoint in its folder. Ctrl-C saves and stops.
 
-    SIGTERM, with which schedulers preempt a job, also saves and stops. The next call of `jd.train` or
-    `jd.sweep` then ends the script. A script with its own handler gets the signal after the save instead.
+    SIGTERM, with which schedulers preempt a job, also saves, and then ends the script with the exit code 75.
+    A script with its own handler gets the signal after the save instead, and the call returns.
     The same holds for SIGUSR1, SIGUSR2 and SIGXCPU, with which schedulers announce a time limit.
 
     This is `jaxdist train CONFIG` for an `Experiment` built in a script or notebook. The folder has the same
@@ -101,7 +102,6 @@ def train(
     log = log_of(log, verbose=verbose)
     if not coordinator.is_first():
         log = _discard
-    signals.check_not_stopped(log)
 
     home.check_current()
     folder = _name_new_folder() if workdir is None else paths.folder(workdir)
@@ -120,6 +120,7 @@ def train(
     # The first process writes last, and the others may read `outcome.model` next.
     barriers.wait_for_all("end", outcome.step, folder=folder)
     if not outcome.finished:
+        exits.record_stop(outcome.step)
         call = "the same call"
         if workdir is None or resume != "auto":
             call = f"jd.train(experiment, {str(folder)!r})"

@@ -1,7 +1,6 @@
 """Trains a config in a folder: locks the folder, prepares the run, and runs the training loop."""
 
 import contextlib
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -138,11 +137,7 @@ def train_config(
             open_batches = input_pipeline.batches_of_run
             if privacy_hook:
                 open_batches = privacy_hook.batches_of_run
-            # The watchdog would blame a process that waits for another's batch in the phase "data".
-            enter_step = partial(watch.enter, "step")
-            batches = training.enter_context(
-                open_batches(run, loaded=watch.loaded, waits_for_others=enter_step)
-            )
+            batches = training.enter_context(open_batches(run, loaded=watch.loaded))
             for hook in hooks:
                 training.enter_context(hook.running(run))
 

@@ -10,7 +10,6 @@ import numpy as np
 from jaxdist import worker
 from jaxdist.execution.loss import declared_metrics
 from jaxdist.processes.equal_values import digest
-from jaxdist.processes.interruption import pass_stop_points
 from jaxdist.run.evaluation.eval_batches import BatchReader
 from jaxdist.run.evaluation.eval_step import Measure
 from jaxdist.run.evaluation.merged_results import MergedResults, merge_workers
@@ -163,14 +162,9 @@ class EvaluationRunner:
     def _run_passes(self, passes: list[Pass]) -> list[PyTree]:
         """Reads the batches once, and returns the merged results of each pass."""
         reader = BatchReader(self.evaluation, with_digests=self._has_unchecked_data)
-        # Each batch is a stop point, also in the processes that leave it to another.
-        passed_points = 0
         for number, batch in reader.read(lambda number: any(x.needs(number) for x in passes)):
-            pass_stop_points(number - passed_points)
-            passed_points = number
             for each in passes:
                 each.add(number, batch)
-        pass_stop_points(reader.count - 1 - passed_points)
         for each in passes:
             each.wait()
 

@@ -22,10 +22,10 @@ from jaxdist.run.state.best_checkpoint import (
 from jaxdist.run.state.saved_state import BEST, BEST_STEP, CHECKPOINTS, STOPPED_EARLY
 from jaxdist.storage import manifest
 from jaxdist.storage.metric_records import is_evaluated, may_be_evaluated, stream_metrics
-from jaxdist.storage.run_files import INTERRUPTED_HOOK
+from jaxdist.storage.run_files import END, INTERRUPTED_EVALUATION, INTERRUPTED_HOOK, IS_LAST
 from jaxdist.storage.stored_run import StoredRun
 
-# Keys in the `extra` of a checkpoint: `Keep.every`, and the steps that other values of it have kept.
+# Keys in the `extra` of a checkpoint: `Keep.every`, and the other steps that are kept for good.
 KEEP_EVERY = "keep_every"
 KEPT_STEPS = "kept_steps"
 
@@ -144,9 +144,19 @@ def find_protected_steps(experiment: Experiment, folder: Path) -> set[int]:
 
 
 def find_kept_steps(folder: Path) -> set[int]:
-    """The checkpoints that `Keep.every` has kept in earlier starts. No later start removes them."""
+    """The checkpoints that stay for good: those of `Keep.every`, and those that had ended the run."""
     extras = read_extras(folder)
-    steps = set()
+    stored = StoredRun.read(folder)
+    steps = {
+        step
+        for step, extra in extras.items()
+        if extra.get(IS_LAST) or step in stored.earlier_lengths
+    }
+    # A checkpoint that was saved before its evaluation does not know that this has stopped the run.
+    end_step, _ = stored.record.get(END, (0, False))
+    if extras.get(end_step, {}).get(INTERRUPTED_EVALUATION):
+        steps.add(end_step)
+
     # An interval also keeps the multiples that were saved before it was set.
     intervals = set()
     for step in sorted(extras, reverse=True):

@@ -11,7 +11,6 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
-from jaxdist.algorithms.base import MeanUpdate
 from jaxdist.data import aligned_arrays
 from jaxdist.data.prefetching import prefetch
 from jaxdist.data.stream import Stream
@@ -35,7 +34,6 @@ def batches(
     loaded: Callable[[float], None] = lambda seconds: None,
     observe: Callable[[Parts], None] = lambda parts: None,
     common_end: int | None = None,
-    waits_for_others: Callable[[int], None] = lambda step: None,
 ) -> Iterator[Iterator[tuple[range, Any]]]:
     """Prefetches the batches of a run onto its devices.
 
@@ -48,7 +46,6 @@ def batches(
       loaded: called with the seconds that each batch took to load.
       observe: called with the batches of each call while they are on the host.
       common_end: the number of steps of a run in several processes, which stop together without a batch.
-      waits_for_others: called with the step if another of these processes is late with its batch.
 
     Yields:
       An iterator over the steps and the batches of each call, see `batch_loading.batches_of`.
@@ -74,14 +71,7 @@ def batches(
         if common_end is None:
             prefetcher = prefetch_alone(load_call)
         else:
-            may_drift = not isinstance(trainer.algorithm.update, MeanUpdate)
-            prefetcher = prefetch_together(
-                load_call,
-                call,
-                end=common_end,
-                may_drift=may_drift,
-                waits_for_others=waits_for_others,
-            )
+            prefetcher = prefetch_together(load_call, call, end=common_end)
         with prefetcher as placed:
             yield itertools.chain.from_iterable(placed)
         return
@@ -108,7 +98,6 @@ def batches_of_run(
     *,
     loaded: Callable[[float], None],
     stream: Any = None,
-    waits_for_others: Callable[[int], None] = lambda step: None,
 ) -> Iterator[Callable[[int], Iterator[tuple[range, Any]]]]:
     """Yields `batches_from(step)`, which starts prefetching at a step and stops the previous prefetcher."""
     experiment = run.experiment
@@ -136,7 +125,6 @@ def batches_of_run(
                     loaded=loaded,
                     observe=observe,
                     common_end=experiment.steps if stops_together else None,
-                    waits_for_others=waits_for_others,
                 )
             )
 

@@ -8,11 +8,13 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import get_frozen_arrays
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
+from jaxdist.processes.agreed_stop import AgreedFailure
 from jaxdist.processes.context import RunContext
 from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_evaluation
 from jaxdist.run.experiment import get_best_metric
+from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.history import read_evaluations, stops_early
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.record import run_folder
@@ -24,12 +26,30 @@ from jaxdist.run.state.best_checkpoint import (
     read_best,
     read_extras,
 )
-from jaxdist.storage.run_files import END, HAS_ALL_STEPS, INTERRUPTED_EVALUATION
+from jaxdist.storage.run_files import END, FAILED_CALLBACK, HAS_ALL_STEPS, INTERRUPTED_EVALUATION
 from jaxdist.storage.stored_run import StoredRun
 
 
+def repeat_failed_callbacks(run: PreparedRun, context: RunContext) -> None:
+    """Calls the callbacks of the restored step again, if one has failed and the run has not ended since."""
+    if not run.extra.get(FAILED_CALLBACK):
+        return
+    step = run.first_step
+    is_pending = coordinator.is_first() and lacks_evaluation(context.folder, step)
+    if not coordinator.broadcast_json("failed callback", is_pending):
+        return
+
+    context.watch.enter("evaluate", step)
+    try:
+        result = CallbackHook(run).after_step(run.state, step, context.stop_requested)
+    except AgreedFailure as failure:
+        raise failure.wait_for_error() from None
+    if coordinator.is_first():
+        add_to_last_record(context.folder, result.metrics)
+
+
 def repeat_interrupted_evaluation(run: PreparedRun, context: RunContext) -> PreparedRun:
-    """Runs the evaluations of the restored step if a stop has broken them off. They may end the run."""
+    """Runs the evaluations of the restored step if it was saved before them. They may end the run."""
     if not run.extra.get(INTERRUPTED_EVALUATION):
         return run
 
@@ -43,7 +63,7 @@ def repeat_interrupted_evaluation(run: PreparedRun, context: RunContext) -> Prep
         return run
 
     context.watch.enter("evaluate", step)
-    context.log(f"evaluating step {step}, whose evaluation was interrupted")
+    context.log(f"evaluating step {step}, which was saved before its evaluation")
     metrics = run.measure(run.state, step, names)
     if is_unrecorded:
         record_late_evaluation(folder, step, metrics)

@@ -1,19 +1,18 @@
 """Ends the batches of a run if one fails, or is late at a request to stop, so that the run can save.
 
-Several processes end them at the same step.
+Several processes end them at the same step. With local steps one may be past that step, because no step waits
+for the network. The run then falls back to its last checkpoint.
 """
 
 import contextlib
 import itertools
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 
 from jaxdist.data.prefetching import Prefetcher
 from jaxdist.processes import signals
-from jaxdist.processes.agreed_stop import Stop, StopAgreement
+from jaxdist.processes.agreed_stop import AgreedFailure, StopAgreement
 from jaxdist.processes.interruption import POLL_SECONDS, Interrupted
-from jaxdist.processes.shared_progress import SharedProgress
 from jaxdist.type_aliases import PyTree
 
 Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`
@@ -21,24 +20,6 @@ Parts = list[tuple[range, PyTree]]  # see `batch_loading.batches_of`
 # A process begins a call once the call two before it has ended. If that has a collective, no process can
 # therefore begin a call whose batch another has not loaded.
 RESERVED_CALLS = 2
-LOOKBACK_CALLS = 16  # This is more than a prefetcher holds.
-# The first error of a launch is reported and decides on a restart, so the other processes wait with theirs.
-YIELD_SECONDS = 10.0
-
-
-class LoadingStopped(Exception):
-    """All processes raise this before the same step, for which one of them has no batch."""
-
-    def __init__(self, stop: Stop, error: Exception | None) -> None:
-        super().__init__(f"process {stop.process} could not load the batch after step {stop.step}")
-        self._error = error
-
-    def wait_for_error(self) -> Exception:
-        """The error with which this process ends, once all have saved."""
-        if self._error is not None:
-            return self._error
-        time.sleep(YIELD_SECONDS)
-        return RuntimeError(f"{self}; its own error says why")
 
 
 @contextlib.contextmanager
@@ -60,50 +41,32 @@ def prefetch_together(
     call: Callable[[int], range],
     *,
     end: int,
-    may_drift: bool,
-    waits_for_others: Callable[[int], None],
 ) -> Iterator[Iterator[Parts]]:
-    """`prefetch_alone` for several processes, which raises `LoadingStopped` for an error of any loader.
+    """`prefetch_alone` for several processes, which raises `AgreedFailure` for an error of any loader.
 
     Args:
       load: `load(number)` returns the batches of a call.
       call: `call(number)` returns its steps.
       end: the number of steps of the run.
-      may_drift: whether a step may lack a collective of all processes. A process then begins a call only
-        when all have loaded its batches.
-      waits_for_others: called with the step if that takes a while.
     """
     agreement = StopAgreement(call(0).start)
-    loaded = SharedProgress("loaded calls", lookback=LOOKBACK_CALLS) if may_drift else None
-    reserved_calls = 0 if may_drift else RESERVED_CALLS
     errors: dict[int, Exception] = {}
 
     def load_or_request_stop(number: int) -> Parts:
         if errors or (number and call(number - 1).stop >= end):
             return []
         try:
-            parts = load(number)
+            return load(number)
         except Exception as error:
             errors[number] = error
             agreement.request(call(number).start)
-            parts = []
-        if loaded is not None:
-            loaded.reach(number)
-        return parts
-
-    def wait_for_other_loaders(number: int) -> None:
-        steps = call(number)
-        if loaded is None or agreement.stops_before(steps) or loaded.wait(number, POLL_SECONDS):
-            return
-        waits_for_others(steps.start)
-        while not (agreement.stops_before(steps) or loaded.wait(number, POLL_SECONDS)):
-            pass
+            return []
 
     def hand_out(prefetcher: Prefetcher) -> Iterator[Parts]:
         reserve: deque[Parts] = deque()
         has_given_up = False
         for number in itertools.count():
-            while len(reserve) <= reserved_calls and not has_given_up:
+            while len(reserve) <= RESERVED_CALLS and not has_given_up:
                 if _wait_unless_stopped(prefetcher):
                     reserve.append(prefetcher.take())
                 else:
@@ -111,10 +74,12 @@ def prefetch_together(
                     has_given_up = True
                     agreement.request(call(number + len(reserve)).start, is_wanted=True)
 
-            wait_for_other_loaders(number)
             stop = agreement.begin(call(number))
+            if stop is not None and stop.is_wanted:
+                raise Interrupted
             if stop is not None:
-                raise Interrupted if stop.is_wanted else LoadingStopped(stop, errors.get(number))
+                problem = f"process {stop.process} could not load the batch after step {stop.step}"
+                raise AgreedFailure(problem, errors.get(number))
             parts = reserve.popleft() if reserve else prefetcher.take()
             if number in errors:
                 errors[number].add_note(

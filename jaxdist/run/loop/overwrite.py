@@ -45,7 +45,7 @@ WRITTEN = {
     MEMORY: r".*\.json",
     "": "|".join(
         [
-            r"metrics\.jsonl(\.damaged-\d+|\.parts)?",
+            r"metrics\.jsonl(\.damaged-\d+|\.parts|\.held)?",
             r"config\.\d+\.py\.txt",
             *map(re.escape, _FILES),
         ]

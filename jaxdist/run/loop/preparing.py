@@ -50,7 +50,7 @@ from jaxdist.run.identity.renewed_record import renew_fields
 from jaxdist.run.loop.call_sizes import Cadence, choose_cadence
 from jaxdist.run.loop.history import has_stopped_early, is_run_finished, read_evaluations
 from jaxdist.run.loop.hooks import Hook
-from jaxdist.run.loop.late_evaluations import repeat_interrupted_evaluation
+from jaxdist.run.loop.late_evaluations import repeat_failed_callbacks, repeat_interrupted_evaluation
 from jaxdist.run.loop.overwrite import remove_run
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
@@ -64,6 +64,7 @@ from jaxdist.run.restore import warm_start
 from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
+from jaxdist.storage.held_record import recover_held_record
 from jaxdist.storage.metric_records import Sums
 from jaxdist.storage.run_files import EXTENDED, HAS_ALL_STEPS, INTERRUPTED_HOOK, IS_LAST
 from jaxdist.storage.stored_run import StoredRun
@@ -232,12 +233,14 @@ def prepare(
     _write_folder(run, context, source, record, renewed_fields)
     if coordinator.is_first():
         skips = any(hook.skips_steps for hook in hooks)
+        recover_held_record(folder, run.first_step)
         truncate_metrics(folder, run.first_step, run.sums.began, log=context.log, skips=skips)
     if not paths.is_remote(folder):
         watch.follow(folder)
 
     _log_changes(run, context, start, comparison)
     log_start(run, context, checked, origin, is_swept=bool(compiled))
+    repeat_failed_callbacks(run, context)
     run = repeat_interrupted_evaluation(run, context)
     is_extended = bool(run.first_step) and EXTENDED in renewed_fields
     if coordinator.broadcast_json("extended", is_extended):

@@ -31,6 +31,7 @@ from jaxdist.run.loop.history import (
     stops_early,
 )
 from jaxdist.run.loop.hooks import Hook, HookResult
+from jaxdist.run.loop.late_evaluations import record_late_evaluation
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.watched_metric import WatchedMetric
 from jaxdist.run.memory import is_large
@@ -47,6 +48,7 @@ from jaxdist.run.writers import Run
 from jaxdist.storage.metric_records import DISTANCE, stream_metrics
 from jaxdist.storage.run_files import (
     END,
+    FAILED_CALLBACK,
     HAS_ALL_STEPS,
     INTERRUPTED_EVALUATION,
     INTERRUPTED_HOOK,
@@ -148,12 +150,13 @@ class Tracker:
         self._keep_extra = keep_extra
         self._after_report_or_save = after_report_or_save
 
-        # These five describe the state at the current step.
+        # These describe the state at the current step.
         self._is_over = run.is_complete
         self._is_best = False
         self._is_saved = False
         self._is_evaluation_interrupted = False
         self._is_hook_interrupted = False
+        self._has_failed_callback = False
 
         self._counter = EvaluationCounter(run.experiment, run.extra)
         if run.origin != "checkpoint":
@@ -292,18 +295,51 @@ class Tracker:
             return
 
         self._count_evaluations(state, step, names)
+        self._conclude_evaluation(step, self._measure(state, step, names))
+
+    @contextlib.contextmanager
+    def evaluating_after(self, state: State, step: int, names: Sequence[str]) -> Iterator[None]:
+        """Like `evaluate`, after a block that saves the step. The checkpoint then lacks the evaluations.
+
+        A start from it repeats them, and the record of the run has their results.
+        """
+        self.postpone_evaluation(state, step, names)
+        self._recorder.hold(step)
+        metrics: Mapping[str, float] = {}
+        try:
+            yield
+            metrics = self._measure(state, step, names)
+            if coordinator.is_first():
+                record_late_evaluation(self.context.folder, step, metrics)
+        finally:
+            self._recorder.release(self._drop_non_finite(step, metrics))
+
+        self._is_evaluation_interrupted = False
+        self._is_over = step == self.run.experiment.steps
+        self._conclude_evaluation(step, metrics)
+        del self._pending_evaluations[step]
+        self.final_step = step if self._is_over else None
+
+    def _measure(self, state: State, step: int, names: Sequence[str]) -> dict[str, float]:
         metrics: dict[str, float] = {}
         if not interruption.call_unless_stopped(
-            lambda: metrics.update(self.run.measure(state, step, names)),
-            self.context.stop_requested,
+            lambda: metrics.update(self.run.measure(state, step, names))
         ):
             self._leave_unevaluated()
             raise interruption.Interrupted
+        return metrics
 
+    def _conclude_evaluation(self, step: int, metrics: Mapping[str, float]) -> None:
         self._record_evaluation(step, metrics)
         self._is_best |= self._watch(step, metrics)
         if not self._is_over:
             self._is_over = stops_early(self.run.experiment, self.run.history)
+
+    def postpone_callbacks(self, state: State, step: int, names: Sequence[str] | None) -> None:
+        """Leaves the callbacks of a step to the next start, and so the evaluations that follow them."""
+        self._has_failed_callback = True
+        if names is not None:
+            self.postpone_evaluation(state, step, names)
 
     def postpone_evaluation(self, state: State, step: int, names: Sequence[str]) -> None:
         """Leaves the evaluations with these names to the next start, because the run has to stop."""
@@ -373,6 +409,11 @@ class Tracker:
 
         The checkpoint may be written in the background, so call `wait_for_saves` before reading its files.
         """
+        if (
+            self._is_saved and step in self._newest_evaluation
+        ):  # It was saved before its evaluation.
+            return
+
         trainer = self.run.trainer
         task = self.run.experiment.task
         finite = worker_metrics.fetch_global(self._finite_check(state), trainer)
@@ -391,6 +432,8 @@ class Tracker:
             extra[HAS_ALL_STEPS] = True
         if self._is_evaluation_interrupted:
             extra[INTERRUPTED_EVALUATION] = True
+        if self._has_failed_callback:
+            extra[FAILED_CALLBACK] = True
         if self._is_hook_interrupted:
             extra[INTERRUPTED_HOOK] = True
         for hook in self._hooks:

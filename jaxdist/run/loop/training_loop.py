@@ -1,6 +1,7 @@
 """The training loop: it steps, reports, evaluates and saves, and can be killed and resumed at any step."""
 
 import contextlib
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -11,15 +12,17 @@ from jaxdist.algorithms.base import State
 from jaxdist.errors import NoMemory, Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers
+from jaxdist.processes.agreed_stop import AgreedFailure
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.interruption import Interrupted
 from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
+from jaxdist.run.loop.callback_hook import CallbackHook
 from jaxdist.run.loop.garbage_collection import freeze_live_objects
 from jaxdist.run.loop.hooks import Hook, HookResult
-from jaxdist.run.loop.missing_batches import LoadingStopped
 from jaxdist.run.loop.prepared_run import PreparedRun
+from jaxdist.run.loop.save_timing import SaveTiming
 from jaxdist.run.loop.stacked_runs import StackedTracker, StackedTrainer
 from jaxdist.run.loop.tracker import Tracker
 from jaxdist.run.metrics.packed_metrics import Metrics
@@ -56,6 +59,10 @@ class TrainingLoop:
     _is_stopped: bool = False
     # The metrics that are still on the devices, by the first step of their call.
     _pending_metrics: dict[int, Metrics] = field(default_factory=dict)
+    _timing: SaveTiming = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._timing = SaveTiming(self.step)
 
     def train(self) -> None:
         """Trains until the run is over or is asked to stop. The last step is always saved."""
@@ -115,7 +122,7 @@ class TrainingLoop:
 
                 for hook in self.hooks:
                     if hook.is_due(self.step):
-                        has_skipped = self._call_hook(hook, hook.after_step)
+                        has_skipped = self._call_after_step(hook)
                         if has_skipped:
                             batches = self.batches_from(self.step)
                 if not self._is_stopped:
@@ -134,6 +141,20 @@ class TrainingLoop:
         if self.hooks and not self._is_stopped and self.tracker.must_save():
             self._evaluate_and_save(range(self.step, self.step + 1))
 
+    def _call_after_step(self, hook: Hook) -> bool:
+        """`_call_hook` after a step. Callbacks only read the state, so it outlasts their errors."""
+        tracker = self.tracker
+        if not isinstance(hook, CallbackHook) or not isinstance(tracker, Tracker):
+            return self._call_hook(hook, hook.after_step)
+
+        def postpone() -> None:
+            steps = range(self.step, self.step + 1)
+            names = evaluations_due(self.run.evaluator, steps, self.run.experiment.steps)
+            tracker.postpone_callbacks(self.state, self.step, names)
+
+        with self._save_on_error("evaluate", "a callback has failed", before_save=postpone):
+            return self._call_hook(hook, hook.after_step)
+
     def _will_save_midway(self) -> bool:
         experiment = self.run.experiment
         return self.step + experiment.save_every < experiment.steps
@@ -143,20 +164,22 @@ class TrainingLoop:
             self._save()
 
     @contextlib.contextmanager
-    def _save_on_error(self, phase: str, problem: str) -> Iterator[None]:
+    def _save_on_error(
+        self, phase: str, problem: str, *, before_save: Callable[[], None] = lambda: None
+    ) -> Iterator[None]:
         """Saves the state if a block fails that leaves it intact, so that a bad example costs no training.
 
         Several processes save only if they have stopped together. Sites and stacked runs skip this save.
         """
         try:
             yield
-        except LoadingStopped as stopped:
+        except AgreedFailure as stopped:
             is_site = self.run.experiment.joint is not None
-            note = "" if is_site else self._try_to_save(phase, str(stopped))
+            note = "" if is_site else self._try_to_save(phase, str(stopped), before_save)
             error = stopped.wait_for_error()
         except Exception as own_error:
             is_alone = jax.process_count() == 1 and self.run.experiment.joint is None
-            note = self._try_to_save(phase, problem) if is_alone else ""
+            note = self._try_to_save(phase, problem, before_save) if is_alone else ""
             error = own_error
         else:
             return
@@ -164,11 +187,12 @@ class TrainingLoop:
             error.add_note(note)
         raise error
 
-    def _try_to_save(self, phase: str, problem: str) -> str:
+    def _try_to_save(self, phase: str, problem: str, before_save: Callable[[], None]) -> str:
         """Saves after an error. If that fails too, it returns a note for the first error."""
         if not isinstance(self.trainer, Trainer) or self.step == self.run.first_step:
             return ""
         try:
+            before_save()
             self._save()
             self.tracker.wait_for_saves()
             self.context.log(f"step {self.step} is saved, but {problem}")
@@ -192,8 +216,7 @@ class TrainingLoop:
             self._barrier("evaluate")
             try:
                 with self._save_on_error("evaluate", "its evaluation has failed"):
-                    evaluate = partial(self.tracker.evaluate, self.state, self.step, names)
-                    reason = memory.shortage(evaluate)
+                    reason = memory.shortage(partial(self._evaluate, names))
             except Interrupted:
                 self._is_stopped = True
                 self._save()
@@ -204,13 +227,29 @@ class TrainingLoop:
                 raise NoMemory(f"step {self.step} is saved, but its evaluation {reason}")
             self.state = self.tracker.lower_rate(self.state, self.step)
 
-        if any(map(self.tracker.is_save_due, steps)):
+        if any(map(self.tracker.is_save_due, steps)) or self._timing.is_overdue(self.step):
             self._save()
+
+    def _evaluate(self, names: Sequence[str]) -> None:
+        """Runs some evaluations. A checkpoint begins before long ones, so that a kill costs no step."""
+        tracker = self.tracker
+        # The checkpoint of a site has to hold what the sites have decided by their evaluations.
+        is_site = self.run.experiment.joint is not None
+        if isinstance(tracker, Tracker) and not is_site and self._timing.are_long(names):
+            with tracker.evaluating_after(self.state, self.step, names):
+                self._save()
+                self.context.watch.enter("evaluate", self.step)
+                start_time = time.monotonic()
+        else:
+            start_time = time.monotonic()
+            tracker.evaluate(self.state, self.step, names)
+        self._timing.note_evaluations(names, time.monotonic() - start_time)
 
     def _save(self) -> None:
         self._barrier("save")
         self._report_all()
         self.tracker.save(self.state, self.step)
+        self._timing.note_save()
 
     def _report_all(self) -> None:
         """Records all steps so far, including the one in flight."""

@@ -12,7 +12,7 @@ from jaxdist.run.metrics.throughput import NO_METER, Meter
 from jaxdist.run.writers.base import Open, Run, Writer
 from jaxdist.run.writers.jsonl import jsonl
 from jaxdist.run.writers.progress_bar import ProgressLines, shown
-from jaxdist.storage import manifest
+from jaxdist.storage import held_record, manifest
 from jaxdist.storage.metric_records import NOTHING, SENT, Sums, is_evaluated
 from jaxdist.type_aliases import MetricsRecord
 from jaxdist.utils import terminal
@@ -35,6 +35,9 @@ class Recorder:
         self._reached, self._evaluated, self._saved = run.begin, set[str](), False
         # Whether the first evaluation or checkpoint, which compiles, has happened since the last report.
         self._compiled = False
+        self._folder = run.folder
+        self._held_step: int | None = None
+        self._held_line: MetricsRecord | None = None
 
     def sums(self) -> Sums:
         """The totals of all records so far."""
@@ -46,15 +49,46 @@ class Recorder:
         If `sent` is None, the total is unknown from then on.
         """
         self._sent = None if self._sent is None or sent is None else self._sent + sent
-        if is_evaluated(line) and not self._evaluated.issuperset(line):
-            self._evaluated.update(line)
-            self._compiled = True
+        self._note_compilation(line)
         rates = {}
         if step == self._reached:
             rates, self._compiled = self._meter.measure(step, self._compiled), False
         total = {} if self._sent is None else {SENT: self._sent}
         self.seconds = self.sums().seconds
         line = {**line, **total, **rates, "seconds": self.seconds}
+        if step != self._held_step:
+            self._pass_on(step, line)
+            return
+        self._held_line = line
+        if self._writers:
+            held_record.store_held_record(self._folder, step, line)
+
+    def hold(self, step: int) -> None:
+        """Lets the coming record of a step wait for `release`, so that a writer gets each step once."""
+        self._held_step = step
+
+    def release(self, evaluation: MetricsRecord) -> None:
+        """Writes the record that has waited, together with its evaluation."""
+        step = self._held_step
+        line = self._held_line
+        self._held_step = None
+        self._held_line = None
+        if step is None or line is None:
+            return
+
+        self._note_compilation({**line, **evaluation})
+        self.seconds = self.sums().seconds
+        self._pass_on(step, {**line, **evaluation, "seconds": self.seconds})
+        self.sync()
+        if self._writers:
+            held_record.remove_held_record(self._folder)
+
+    def _note_compilation(self, line: MetricsRecord) -> None:
+        if is_evaluated(line) and not self._evaluated.issuperset(line):
+            self._evaluated.update(line)
+            self._compiled = True
+
+    def _pass_on(self, step: int, line: MetricsRecord) -> None:
         for writer in self._writers:
             writer.write(step, line)
         if self._bar:

@@ -84,7 +84,7 @@ class Sweep(NamedTuple):
 
 
 @under_any_mesh
-@signals.forward_signals()
+@signals.end_script_if_stopped()
 @terminal.outlive_reader()
 def sweep(
     experiment: Callable[..., Experiment],
@@ -144,7 +144,6 @@ def sweep(
     """
     coordinator.check_connected("jd.sweep")
     log = log_of(log, verbose=verbose)
-    signals.check_not_stopped(log)
     folder = paths.folder(workdir)
     varied = of_configs.combinations(values, seeds)
     runs = of_configs.in_folder([member for member, _ in varied], folder)

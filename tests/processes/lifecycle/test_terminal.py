@@ -76,7 +76,7 @@ def test_a_closed_terminal_saves_and_stops(tmp_path, command):
         # And as the shell says it once more.
         with contextlib.suppress(ProcessLookupError):
             process.send_signal(signal.SIGHUP)
-        assert process.wait(timeout=60) == 0
+        assert process.wait(timeout=60) == 75
     (*_, step) = saved(folder)
     assert runs.lines(folder)[-1]["step"] == step
     assert 7 <= step < 40
@@ -113,7 +113,7 @@ def test_ctrl_c_on_unsupervised_processes_saves(tmp_path):
         for process in both:
             process.send_signal(number)
     ends = [runs.ended(process) for process in both]
-    assert [code for code, _, _ in ends] == [0, 0], ends
+    assert [code for code, _, _ in ends] == [75, 75], ends
     step = int(ends[0][1].split("saved step ")[1].split(";")[0])
     assert 8 <= step < 400
     assert saved(folder)[-1] == step
@@ -130,7 +130,7 @@ def test_unsupervised_processes_all_save_when_one_gets_a_signal(tmp_path):
     for _ in range(2):
         both[1].send_signal(signal.SIGHUP)
     ends = [runs.ended(process) for process in both]
-    assert [code for code, _, _ in ends] == [0, 0], ends
+    assert [code for code, _, _ in ends] == [75, 75], ends
     assert int(ends[0][1].split("saved step ")[1].split(";")[0]) < 400
 
 

@@ -42,7 +42,7 @@ def stopped(folder, *launchers):
     for process in launchers:
         process.send_signal(signal.SIGTERM)
     ends = [runs.ended(process) for process in launchers]
-    assert [code for code, _, _ in ends] == [0] * len(launchers), ends
+    assert [code for code, _, _ in ends] == [75] * len(launchers), ends
     return [out + err for _, out, err in ends]
 
 
@@ -97,7 +97,7 @@ def test_a_launcher_that_is_asked_to_stop_leaves_after_a_save(calm, tmp_path):
     earlier_events = len(runs.events(folder))
     first.send_signal(signal.SIGTERM)
     code, _, err = runs.ended(first)
-    assert code == 0, err
+    assert code == 75, err
     runs.stepping(folder, 1, after=number)
     saved = [x for x in runs.events(folder)[earlier_events:] if x["event"] == "stopped"]
     assert [f"process {first.pid} on " in event["cause"] for event in saved] == [True]
@@ -172,7 +172,7 @@ def test_only_launchers_with_the_same_numbers_share_a_folder(calm, tmp_path):
     code, _, err = runs.ended(join(config, folder))
     assert (code, f"has a supervisor: process {plain.pid} on " in err) == (2, True), err
     os.killpg(plain.pid, signal.SIGTERM)
-    assert runs.ended(plain)[0] == 0
+    assert runs.ended(plain)[0] == 75
 
 
 def test_a_launcher_with_another_option_is_rejected_and_disturbs_nothing(calm, tmp_path):

@@ -66,7 +66,7 @@ def test_a_process_that_a_stop_reached_too_early_is_no_failure(tmp_path):
 
 @pytest.mark.parametrize(
     ("supervisor", "restarter", "code"),
-    [("", "", 0), ("", "slurm", 75), ("here", "", 0), ("here", "slurm", 0)],
+    [("", "", 75), ("", "slurm", 75), ("here", "", 0), ("here", "slurm", 0)],
 )
 def test_a_stopped_run_is_not_finished(tmp_path, monkeypatch, supervisor, restarter, code):
     monkeypatch.setenv(protocol.ERRORS_FOLDER, supervisor and str(tmp_path))
@@ -74,7 +74,7 @@ def test_a_stopped_run_is_not_finished(tmp_path, monkeypatch, supervisor, restar
     assert exits.record_stop(17) == code
     end = diagnosis.diagnose_clean_exit(tmp_path, [])
     assert end.stopped == bool(supervisor)
-    assert end.code == 0
+    assert end.exit_code == (75 if supervisor else 0)
     assert ("run the same command again to continue" in end.details) == bool(supervisor)
     # Who sent the signal to the supervisor was told by it.
     assert diagnosis.diagnose_clean_exit(tmp_path, [signal.SIGTERM]).details == ""

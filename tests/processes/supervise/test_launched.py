@@ -233,7 +233,7 @@ def test_sigterm_to_one_or_all_processes_saves_one_common_step(whole, tmp_path, 
     for victim in victims:
         os.kill(pids[victim], signal.SIGTERM)
     code, out, err = runs.ended(process)
-    assert code == 0, err
+    assert code == 75, err
     assert time.monotonic() - began < 20
     step = int(out.split("saved step ")[1].split(";")[0])
     assert stopped_soon(folder, asked, step)
@@ -261,7 +261,7 @@ def test_a_signal_to_the_supervisor_is_passed_on_once_and_leaves_no_process(tmp_
     time.sleep(0.1)
     process.send_signal(number)  # as `timeout` does besides
     code, out, err = runs.ended(process)
-    assert code == 0, err
+    assert code == 75, err
     assert "saved step" in out
     assert runs.events(folder)[-1]["event"] == "stopped"
     assert stopped_soon(folder, asked, int(out.split("saved step ")[1].split(";")[0]))
@@ -276,7 +276,7 @@ def test_a_signal_to_every_process_saves_as_at_a_time_limit_of_slurm(tmp_path):
     for member in (supervisor, *supervisor.children(recursive=True)):
         member.terminate()
     code, out, err = runs.ended(process)
-    assert code == 0, err
+    assert code == 75, err
     assert "saved step" in out
     assert runs.events(folder)[-1]["event"] == "stopped"
 

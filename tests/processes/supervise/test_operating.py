@@ -158,7 +158,7 @@ def test_a_launch_has_logs_health_numbers_and_calls_its_hook(tmp_path):
     ]
     process.send_signal(signal.SIGTERM)
     code, out, _ = runs.ended(process)
-    assert (code, out) == (0, "")
+    assert (code, out) == (75, "")
     called = sorted(events.read_text().splitlines())
     assert [line.split(":")[0] for line in called] == ["failed", "restart", "stopped"]
     assert called[0] == "failed: process 1 died of SIGKILL"

@@ -66,4 +66,4 @@ def test_any_process_of_a_job_can_be_asked_in_the_shell(tmp_path):
     code, _, errors = runs.ended(runs.start(*command, "2"))
     assert (code, "these do: 0, 1" in errors) == (2, True)
     os.kill(job.pid, signal.SIGTERM)
-    assert runs.ended(job)[0] == 0
+    assert runs.ended(job)[0] == 75

@@ -87,7 +87,7 @@ def test_an_updated_config_evaluates_exports_and_resumes(name):
     file, *flags = run.now.split()
     config = write_config(name, run.edits) if run.edits else CONFIGS / file
     assert re.search(r"(?m)^test ", shell("eval", name, "--config", config))
-    shell("export", name, "--config", config, "--to", "exported")
+    shell("export", name, "--config", config, "--step", STEP, "--to", "exported")
     assert jd.load_model("exported").step == STEP
 
     train = "train", config, *flags, "--workdir", name, "--resume"

@@ -69,7 +69,7 @@ def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name
     shell("status", run, "--json")
     shell("eval", run, "--config", config)
     for file in ("copy", "copy.safetensors", "copy.stablehlo"):
-        shell("export", run, "--to", file)
+        shell("export", run, "--step", jd.checkpoint.steps(run / "checkpoints")[-1], "--to", file)
     assert_same(then["model"], model_of("copy"))
     words = json.loads((run / "experiment.json").read_text("utf-8"))["arguments"]
     launch = LAUNCH if name == "elastic" else ()

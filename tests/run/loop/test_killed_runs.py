@@ -16,9 +16,9 @@ from jaxdist.run.config import config_file
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
-def finish(process):
+def finish(process, code=0):
     out, err = process.communicate(timeout=120)
-    assert process.returncode == 0, err
+    assert process.returncode == code, err
     return out
 
 
@@ -75,7 +75,7 @@ def test_a_stopped_run_saves_and_says_how_to_resume(tmp_path, number):
     for _ in range(2):  # as `timeout` does
         process.send_signal(number)
         time.sleep(0.05)
-    out = finish(process)
+    out = finish(process, code=75)
     assert time.monotonic() - began < 10
     step = int(out.split("saved step ")[1].split(";")[0])
     assert 7 <= step < 40

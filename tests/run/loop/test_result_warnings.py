@@ -4,7 +4,6 @@ import signal
 import warnings
 from pathlib import Path
 
-import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
@@ -93,12 +92,6 @@ def test_repeated_and_missed_examples_are_counted_exactly():
     counts = f"{sum(visits == 2)} examples repeat and {sum(visits == 0)} are missed"
     assert counts in describe_reshuffling(old, new, 27)
     assert describe_reshuffling(old, new, 20) == ""
-
-
-def test_saving_before_a_later_step_warns(tmp_path):
-    jd.checkpoint.save(tmp_path, 200, jnp.ones(1))
-    with pytest.warns(jd.ResultWarning, match="also has step 200, which a restore will take"):
-        jd.checkpoint.save(tmp_path, 100, jnp.ones(1))
 
 
 @pytest.mark.slow

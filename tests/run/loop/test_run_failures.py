@@ -356,6 +356,6 @@ def test_a_kill_while_arrays_are_written_restores_the_previous_step(tmp_path):
             runs.start("train", str(config), "--workdir", str(folder), JAXDIST_TEST_FAULTS="1",
                        JAXDIST_FAULT_PLAN=f"term:0@step={least + 1}")
         )  # fmt: skip
-        assert code == 0, err
+        assert code == 75, err
         assert ("fresh run" if least == 7 else "resuming: step") in out
         assert not list(saves.glob("*tmp*"))

@@ -1,11 +1,11 @@
 """A request to stop saves the finished steps while a batch or an evaluation is late, and the run resumes."""
 
-import json
 import os
 import signal
 import subprocess
 import sys
 import threading
+from unittest import mock
 
 import numpy as np
 import optax
@@ -164,74 +164,82 @@ def follow_steps(monkeypatch):
 
 
 PROGRAM = """
-import json, os, signal, threading, time
+import os, signal, threading, time
 import jaxdist as jd
 jd.processes.initialize()
 import jax, numpy as np, optax
 
 process, folder = jax.process_index(), os.environ["FOLDER"]
-is_late = os.environ["LATE"] == "batch"
-is_local = os.environ["ALGORITHM"] == "local_sgd"
-is_slow = os.environ["LATE"] == "evaluation"
+
+def has(trouble):
+    return os.environ["TROUBLE"] == trouble
 
 def preempt():
-    threading.Timer(1, os.kill, (os.getpid(), signal.SIGTERM)).start()
+    os.kill(os.getpid(), signal.SIGTERM)
 
 class Batches:
     workers = 2
 
     def batch(self, step, *, workers=(0, 1)):
-        if is_late and step == 15 and process == 0:
-            preempt()  # The other process is the one that waits.
-        if is_late and step == 15 and process == 1:
+        if has("batch") and step == 15 and process == 0:
+            threading.Timer(1, preempt).start()  # The other process is the one that waits.
+        if has("batch") and step == 15 and process == 1:
             time.sleep(600)
+        if has("speed") and step == 8 and process == 0:
+            preempt()
+        if has("speed") and step > 4 and process == 1:
+            time.sleep(0.2)
         return np.float32([[step + worker] for worker in workers])
 
 def read_held_out():
-    for number in range(600 if is_slow else 2):
-        if is_slow and number == 20 and process == 1:
+    for number in range(30):
+        if has("evaluation") and number == 20 and process == 1:
+            while not jd.checkpoint.steps(f"{folder}/checkpoints"):  # It does not wait for this batch.
+                time.sleep(0.1)
             preempt()
-        time.sleep(0.5 * (number > 20))
+            time.sleep(1.5)
         yield np.ones(2, np.float32)
 
-valid = jd.tasks.Evaluation(read_held_out, lambda w, x, key: (w * x).sum(), lambda total: {"w": total / 4})
+def watch(model, step):
+    assert not has("callback") or process == 1
+
+valid = jd.tasks.Evaluation(read_held_out, lambda w, x, key: (w * x).sum(), lambda total: {"w": total / 60})
 task = jd.tasks.Task(lambda key: np.float32(0), lambda w, x: -(w * x).mean(), Batches(), {"valid": valid})
-algorithm = jd.local_sgd(optax.sgd(1.0), period=20) if is_local else jd.all_reduce(optax.sgd(1.0))
 experiment = jd.Experiment(
-    algorithm=algorithm, task=task, steps=40, workers=2, writers=[], steps_per_call=1,
-    evaluate_every=20,
+    algorithm=jd.all_reduce(optax.sgd(1.0)), task=task, steps=40, workers=2, writers=[], steps_per_call=1,
+    evaluate_every=20, callbacks=[jd.Callback(watch, every=20)],
 )
-outcome = jd.train(experiment, folder)
-print(json.dumps([outcome.step, jd.checkpoint.steps(f"{folder}/checkpoints")[-1], float(outcome.model)]))
+jd.train(experiment, folder)
 """
 
 
 @pytest.mark.slow
-@pytest.mark.essential_first
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("late", "algorithm", "steps"),
+    ("trouble", "has_service", "steps"),
     [
-        ("batch", "local_sgd", range(12, 16)),
-        ("batch", "all_reduce", range(12, 16)),
-        ("evaluation", "all_reduce", [20]),
+        pytest.param("speed", False, range(5, 20), marks=pytest.mark.essential),
+        pytest.param("evaluation", True, range(20, 23), marks=pytest.mark.essential),
+        ("speed", True, range(5, 20)),
+        ("batch", True, range(12, 16)),
+        ("callback", True, [20]),
     ],
 )
-def test_two_processes_save_the_same_step(late, algorithm, steps, tmp_path):
-    def train(late):
-        outputs = runs.together(PROGRAM, FOLDER=str(tmp_path), LATE=late, ALGORITHM=algorithm)
-        first, second = (json.loads(out.splitlines()[-1]) for out, _ in outputs)
-        assert first == second
-        return first
+def test_two_processes_save_the_same_step(trouble, has_service, steps, tmp_path):
+    def train(trouble, code):
+        variables = {"FOLDER": str(tmp_path), "JAX_ENABLE_PREEMPTION_SERVICE": str(has_service)}
+        return runs.together(PROGRAM, codes=code, TROUBLE=trouble, **variables)
 
-    step, saved_step, model = train(late)
+    train(trouble, (70, mock.ANY) if trouble == "callback" else (75, 75))
+    step = jd.checkpoint.latest(tmp_path / "checkpoints")
     assert step in steps
-    assert (saved_step, model) == (step, step**2 / 2)
-    assert train("nothing") == [40, 40, 800]
-    assert [(x["step"], x["valid/w"]) for x in runs.lines(tmp_path) if "valid/w" in x] == [
-        (20, 200),
-        (40, 800),
-    ]
+    assert jd.load_model(tmp_path, step=step).params == step**2 / 2
+
+    train("nothing", (0, 0))
+    assert jd.load_model(tmp_path).params == 800
+    lines = runs.lines(tmp_path)
+    assert [x["step"] for x in lines] == [*range(1, 41)]
+    assert [(x["step"], x["valid/w"]) for x in lines if "valid/w" in x] == [(20, 200), (40, 800)]
 
 
 CONFIG = """

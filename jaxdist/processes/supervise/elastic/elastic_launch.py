@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from jaxdist.errors import Refused
-from jaxdist.processes.lifecycle import exits, goodput, protocol
+from jaxdist.processes.lifecycle import goodput, protocol
 from jaxdist.processes.supervise import children, launch
 from jaxdist.processes.supervise.elastic import attempts, identity, launchers, member
 from jaxdist.processes.supervise.elastic.attempts import Attempt
@@ -118,7 +118,7 @@ def _follow_or_lead(local_member: member.Member, size: SizeLimits, max_restarts:
             and local_member.record.token not in attempt.ranks
         ):
             launch.log("jaxdist launch: stopped; the other launchers continue without this one")
-            return protocol.RESTART if exits.has_scheduler() else 0
+            return protocol.RESTART
 
 
 def _try_to_lead(

@@ -57,7 +57,7 @@ class Leader:
     host_error_key: ErrorKey | None = None
     resize_cause: str = ""
     processes: int = 0
-    exit_code: int = 0
+    exit_code: int = protocol.RESTART
 
     @property
     def folder(self) -> Path:
@@ -252,12 +252,12 @@ class Leader:
             outcome = "stopped" if end.stopped else "done"
             self.log_event(outcome, cause=end.cause, step=step, restarts=attempt.number)
             launch.log(end.details)
-            return self._publish(attempt._replace(code=_choose_exit_code(end), cause=end.cause))
+            return self._publish(attempt._replace(code=end.exit_code, cause=end.cause))
 
         # All launchers end their remaining processes, and show that they are alive.
         next_attempt = self._publish(Attempt(attempt.job, attempt.number + 1, ranks={}, step=step))
         live_launchers = self._wait_for_answers(next_attempt)
-        self.exit_code = _choose_exit_code(end)
+        self.exit_code = end.exit_code
         if not is_resize:
             return self._handle_failure(attempt, end, next_attempt, live_launchers)
 
@@ -380,10 +380,3 @@ def _is_late(launcher: Launcher, attempt: Attempt) -> bool:
     """Whether to wait for a launcher: it has not seen the attempt, or still imports JAX for the first."""
     is_importing = attempt.number == 0 and not launcher.processes
     return not launcher.leaving and (launcher.attempt != attempt.key or is_importing)
-
-
-def _choose_exit_code(end: AttemptEnd) -> int:
-    """The exit code of a job. A scheduler resumes a stopped job only after a code other than 0."""
-    if end.stopped and exits.has_scheduler():
-        return protocol.RESTART
-    return end.code
