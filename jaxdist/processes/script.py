@@ -14,7 +14,6 @@ from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, threads
 from jaxdist.processes.lifecycle import environment, exits, protocol
 from jaxdist.utils import terminal
-from jaxdist.utils.result_warnings import warn
 
 ROOT_CAUSE_SECONDS = 1.0
 
@@ -78,14 +77,13 @@ def print_once(*values: object, **options: Any) -> None:
 
 
 def warn_if_alone() -> None:
-    """Warns the caller of `jd.execute` if this process is one of several, and does not see the others."""
+    """Rejects a process that is one of several, and does not see the others."""
     variable = _find_ignored_cluster_variable()
     # The hosts of a TPU slice see each other in any case.
     if variable and jax.process_count() == 1:
-        warn(
-            f"{variable}, but this process is not connected to others, and trains a model of its own: "
-            f"{coordinator.INITIALIZE_FIRST}; if it is meant to be alone, set {protocol.PROCESS_COUNT}=1",
-            stacklevel=4,
+        raise Refused(
+            f"{variable}, but this process is not connected to others, and would train a model of its own: "
+            f"{coordinator.INITIALIZE_FIRST}; if it is meant to be alone, set {protocol.PROCESS_COUNT}=1"
         )
 
 

@@ -328,7 +328,7 @@ def batched(
     """Makes `Evaluation.batches` from arrays that fit in memory, or from a data loader.
 
     A loader is iterated over once in each evaluation, and its last batch may be short. A PyTorch `DataLoader`
-    keeps its worker processes, and is read in order even if it shuffles.
+    keeps its worker processes, and is read in order and to its end, even with `shuffle` or `drop_last`.
 
     Args:
       examples: arrays with the same leading axis, or a loader of batches; a function is returned as it is.

@@ -174,11 +174,12 @@ def test_an_evaluation_reads_a_shuffling_loader_in_order_to_its_short_end(torch_
     assert isinstance(loader.sampler, torch_data.RandomSampler)
 
 
-def test_an_evaluation_warns_of_examples_that_its_loader_leaves_out(torch_data):
-    with pytest.warns(jd.ResultWarning, match="drop_last=False"):
-        evaluation.batched(torch_data.DataLoader(range(7), 3, drop_last=True))
+def test_an_evaluation_counts_every_example_or_is_rejected(torch_data):
+    loader = torch_data.DataLoader(range(7), 3, drop_last=True)
+    assert [len(batch) for batch in evaluation.batched(loader)()] == [3, 3, 1]
+    assert len(loader) == 2
     sampler = torch_data.DistributedSampler(range(8), num_replicas=2, rank=0)
-    with pytest.warns(jd.ResultWarning, match="one of 2 parts"):
+    with pytest.raises(jd.Refused, match="one of 2 parts"):
         evaluation.batched(torch_data.DataLoader(range(8), 3, sampler=sampler))
 
 

@@ -82,9 +82,9 @@ def test_random_augmentations_without_processes_get_a_warning(torch):
             read_steps(loader, [0])
 
 
-def test_one_rank_of_a_distributed_sampler_gets_a_warning(torch):
+def test_one_rank_of_a_distributed_sampler_is_rejected(torch):
     sampler = torch.utils.data.DistributedSampler(range(8), 2, 0)
-    with pytest.warns(jd.ResultWarning, match="only 1 of 2 parts"):
+    with pytest.raises(jd.Refused, match="only 1 of 2 parts"):
         read_steps(torch.utils.data.DataLoader(range(8), 4, sampler=sampler), [0])
 
 
@@ -108,10 +108,14 @@ def test_several_loaders_that_share_the_global_generator_say_that_they_cannot_re
         assert jd.data.from_torch([loader, loader]).not_resumable
 
 
-def test_only_an_unsharded_iterable_data_set_gets_a_warning(torch):
+def test_only_an_unsharded_iterable_data_set_is_rejected(torch):
     class Unsharded(torch.utils.data.IterableDataset):
         def __iter__(self):
             return iter(range(8))
+
+    class Constant(torch.utils.data.IterableDataset):
+        def __iter__(self):
+            return iter([7] * 8)
 
     class Sharded(torch.utils.data.IterableDataset):
         def __iter__(self):
@@ -124,8 +128,9 @@ def test_only_an_unsharded_iterable_data_set_gets_a_warning(torch):
         return read_steps(loader, range(3))
 
     assert read(Sharded()) == [0, 2, 1, 3, 4, 6]
-    with pytest.warns(jd.ResultWarning, match="every example 2 times"):
-        assert read(Unsharded()) == [0, 1, 0, 1, 2, 3]
+    assert read(Constant()) == [7] * 6
+    with pytest.raises(jd.Refused, match="every example 2 times"):
+        read(Unsharded())
 
 
 def test_the_error_for_dropped_examples_names_the_collate_function(torch):
@@ -149,15 +154,12 @@ def test_an_evaluation_may_draw_numbers_that_change_nothing(torch):
     np.testing.assert_array_equal(list(jd.tasks.evaluation.batched(loader)()), [[1, 0], [3, 2]])
 
 
-def test_drop_last_gets_a_warning_only_if_an_iterable_data_set_has_a_rest(torch):
+def test_an_evaluation_keeps_the_rest_of_an_iterable_data_set(torch):
     class Examples(list, torch.utils.data.IterableDataset):
         pass
 
-    jd.tasks.evaluation.batched(torch.utils.data.DataLoader(Examples(range(8)), 4, drop_last=True))
-    with pytest.warns(jd.ResultWarning, match="drop_last=False"):
-        jd.tasks.evaluation.batched(
-            torch.utils.data.DataLoader(Examples(range(9)), 4, drop_last=True)
-        )
+    loader = torch.utils.data.DataLoader(Examples(range(9)), 4, drop_last=True)
+    assert [len(batch) for batch in jd.tasks.evaluation.batched(loader)()] == [4, 4, 1]
 
 
 def test_a_loader_under_a_global_seed_says_when_it_repeats_its_batches(torch):

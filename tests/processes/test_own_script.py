@@ -56,11 +56,11 @@ def test_with_the_join_call_two_processes_train_one_model(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.slow
-def test_without_the_join_call_each_process_trains_its_own_and_reports_it(tmp_path):
+def test_without_the_join_call_no_process_trains(tmp_path):
     code, out, err = runs.ended(launched(tmp_path, line=""))
-    assert code == 0, err
-    assert sorted(out.splitlines()) == ["model 1.000", "model 2.000"]
-    assert len(re.findall(r"my\.py:\d+: ResultWarning: JAX_NUM_PROCESSES=2, but", err)) == 2
+    assert code != 0
+    assert "model" not in out
+    assert "Refused: JAX_NUM_PROCESSES=2, but" in err
 
 
 @pytest.mark.processes
@@ -128,13 +128,12 @@ def test_a_script_whose_run_was_stopped_does_not_tell_its_scheduler_that_it_is_d
         "JOB_COMPLETION_INDEX=1",
     ],
 )
-def test_one_of_several_processes_that_trains_alone_warns_unless_it_is_meant_to(monkeypatch, sign):
+def test_one_of_several_processes_trains_alone_only_if_it_is_meant_to(monkeypatch, sign):
     monkeypatch.setenv(*sign.split("="))
-    with pytest.warns(UserWarning, match=f"{sign}, but .* write jd.processes.initialize") as caught:
+    with pytest.raises(jd.Refused, match=f"{sign}, but .* write jd.processes.initialize"):
         execute()
-    assert caught[0].filename == __file__
     monkeypatch.setenv("JAX_NUM_PROCESSES", "1")
-    execute()  # warnings are errors
+    execute()
 
 
 def test_the_join_call_is_rejected_after_jax_was_used_if_there_are_others(monkeypatch):

@@ -203,11 +203,11 @@ def test_a_plateau_that_cannot_work_is_rejected_before_anything_is_written(tmp_p
         )
 
 
-def test_a_misspelled_metric_is_named(tmp_path):
+def test_a_misspelled_metric_is_rejected(tmp_path):
     experiment = make_experiment(steps=2)
     valid = experiment.task.evaluations["valid"]._replace(better="lower")
     task = experiment.task._replace(evaluations={"valid": valid})
-    with pytest.warns(jd.ResultWarning, match="no metric valid/los,.* valid/loss"):
+    with pytest.raises(jd.Refused, match="no metric valid/los,.* valid/loss"):
         jd.train(
             dataclasses.replace(experiment, task=task, keep=BEST._replace(best="valid/los")),
             tmp_path,

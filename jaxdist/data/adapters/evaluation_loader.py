@@ -1,9 +1,10 @@
 """Reads the batches of an evaluation from a data loader, in the same order at every pass."""
 
+import copy
 import itertools
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -36,8 +37,8 @@ def make_batches(loader: Any) -> Callable[[], Iterator[PyTree]]:
     if hasattr(loader, "batch") and hasattr(loader, "workers"):
         raise Refused(f"{NAME} is a stream, which never ends: pass its examples")
     if loader_processes.is_data_loader(loader):
-        _warn_of_unused_examples(loader)
-        loader = _copy_without_shuffling(loader)
+        _check_whole_data_set(loader)
+        loader = _copy_with_short_batch(_copy_without_shuffling(loader))
         if not loader.num_workers:
             return partial(_read_and_check_once, loader, is_checked=threading.Event())
     return partial(_read_batches, loader)
@@ -93,18 +94,22 @@ def _is_permutation(sampler: Any) -> bool:
     return not sampler.replacement and len(sampler) == len(sampler.data_source)
 
 
-def _warn_of_unused_examples(loader: Any) -> None:
+def _copy_with_short_batch(loader: Any) -> Any:
+    """An evaluation counts every example, also if its loader has the `drop_last=True` of training."""
+    batch_sampler = loader.batch_sampler
+    if type(batch_sampler) is sys.modules["torch.utils.data"].BatchSampler:
+        batch_sampler = copy.copy(batch_sampler)
+        batch_sampler.drop_last = False
+    duplicate = copy.copy(loader)
+    # A DataLoader rejects the assignment of these.
+    vars(duplicate).update(drop_last=False, batch_sampler=batch_sampler)
+    return duplicate
+
+
+def _check_whole_data_set(loader: Any) -> None:
     sampler = loader.sampler
     if getattr(sampler, "num_replicas", 1) > 1:
-        result_warnings.warn(
+        raise Refused(
             f"{NAME} reads only one of {sampler.num_replicas} parts of its data set; leave out its "
-            f"{type(sampler).__name__}",
-            stacklevel=5,
-        )
-    # Several processes each end their part of an IterableDataset with a batch of unknown size.
-    examples = sampler if isinstance(sampler, Sized) or loader.num_workers > 1 else loader.dataset
-    if loader.drop_last and (not isinstance(examples, Sized) or len(examples) % loader.batch_size):
-        result_warnings.warn(
-            f"{NAME} leaves out the examples of a short last batch; write drop_last=False",
-            stacklevel=5,
+            f"{type(sampler).__name__}"
         )

@@ -1,4 +1,4 @@
-"""Warns of PyTorch DataLoaders that leave out examples, or whose batches a run cannot use or repeat."""
+"""Finds PyTorch DataLoaders that omit or repeat examples, or whose batches a run cannot use or repeat."""
 
 import itertools
 import random
@@ -11,6 +11,7 @@ import numpy as np
 
 from jaxdist.data.adapters.loader_processes import is_data_loader
 from jaxdist.data.adapters.reading import fingerprint
+from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
 
 RANDOM_TRAINING = (
@@ -20,8 +21,8 @@ RANDOM_TRAINING = (
 )
 
 
-def warn_of_missing_ranks(loaders: Sequence[Any]) -> None:
-    """Warns if the loaders have DistributedSamplers, but not one for each part of the data."""
+def check_ranks(loaders: Sequence[Any]) -> None:
+    """Rejects loaders that have DistributedSamplers, but not one for each part of the data."""
     batch_samplers = [getattr(loader, "batch_sampler", loader) for loader in loaders]
     samplers = [getattr(x, "sampler", x) for x in batch_samplers]
     if not all(hasattr(x, "num_replicas") and hasattr(x, "rank") for x in samplers):
@@ -32,10 +33,10 @@ def warn_of_missing_ranks(loaders: Sequence[Any]) -> None:
     # With `process_local`, the other processes have the other ranks.
     processes = jax.process_count() if jax.distributed.is_initialized() else 1
     if len(ranks) * processes < parts:
-        warn(
+        raise Refused(
             f"the {type(samplers[0]).__name__} gives this run only {len(ranks)} of {parts} parts of the data "
             "in each epoch; write shuffle=True in place of the sampler, or pass a list with one loader for "
-            "each rank and no workers="
+            "each rank and no workers=; to train on one part, use a torch.utils.data.Subset"
         )
 
 
@@ -66,19 +67,19 @@ def warn_of_global_seed(sampler: Any) -> None:
 
 
 def check_sharding(batches: Iterator[Any], loader: Any, *, name: str) -> Iterator[Any]:
-    """Passes on a loader's batches, and warns if two processes of an IterableDataset begin alike."""
+    """Passes on a loader's batches, and rejects an IterableDataset whose processes all begin alike."""
     if is_data_loader(loader) and loader.num_workers > 1 and not isinstance(loader.sampler, Sized):
-        previous_digest = None
-        for batch in itertools.islice(batches, 2):
-            digest = fingerprint(batch, name=name)
-            if digest == previous_digest:
-                warn(
-                    "the DataLoader's processes begin with the same batch, so its IterableDataset seems to "
-                    f"give every example {loader.num_workers} times; write num_workers=1, or shard it in "
-                    "__iter__ with torch.utils.data.get_worker_info()"
-                )
-            previous_digest = digest
-            yield batch
+        processes = loader.num_workers
+        first_batches = [*itertools.islice(batches, processes + 1)]
+        digests = [fingerprint(batch, name=name) for batch in first_batches]
+        # The last is the second batch of the first process. If it is alike too, the data are constant.
+        if digests and digests.count(digests[0]) == processes and len({*digests[:processes]}) == 1:
+            raise Refused(
+                "the DataLoader's processes begin with the same batch, so its IterableDataset gives every "
+                f"example {processes} times; write num_workers=1, or shard it in __iter__ with "
+                "torch.utils.data.get_worker_info()"
+            )
+        yield from first_batches
     yield from batches
 
 

@@ -84,7 +84,7 @@ def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) 
     reads = [
         _read(each, source, workers=parts, is_only=is_only) for source, each in enumerate(given)
     ]
-    loader_checks.warn_of_missing_ranks(given)
+    loader_checks.check_ranks(given)
     return SourceStream(reads, parts=parts, name=NAME, loaders=given, batch_axes=batch_axes)
 
 

@@ -77,7 +77,7 @@ class Model(Generic[ModelT]):
             if not isinstance(inputs, np.ndarray | jax.Array):
                 return self._import_estimator().predict_labels(self, inputs)
             self._check_inputs(inputs)
-            self._import_estimator().warn_of_raw_values(inputs)
+            self._import_estimator().check_encoded(inputs)
 
         try:
             # JAX may read the caller's arrays later, when the caller has written the next inputs into them.

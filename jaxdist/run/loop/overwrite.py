@@ -14,7 +14,6 @@ from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.loop import samples
 from jaxdist.run.loop.outcome import PLOT
 from jaxdist.run.record import run_folder
@@ -59,10 +58,10 @@ def choose_resume(resume: Resume, log: Log, environment: Mapping[str, str] = os.
     Only the first attempt of a launcher or of SLURM overwrites. A restart resumes from its checkpoints.
     """
     if resume not in get_args(Resume):
-        warn_in_first_process(
-            f'resume={resume!r} is treated as "auto", which resumes; to start over, write resume="overwrite"'
+        raise Refused(
+            f"resume={resume!r}: expected one of {', '.join(get_args(Resume))}; to start over, write "
+            'resume="overwrite"'
         )
-        resume = "auto"
     if resume == "overwrite" and retries.is_restarted(environment):
         log("this is a restart, so it overwrites nothing")
         resume = "auto"

@@ -16,7 +16,6 @@ from jaxdist.algorithms.optax_tools.hyperparameters import (
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.experiment import Experiment, better_of, get_best_metric
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.plateau import Plateau
@@ -44,7 +43,6 @@ class WatchedMetric:
         # A cost is the metric with the sign by which lower is better.
         self._sign = -1 if better_of(experiment, self._name or "") == "higher" else 1
         self._best_cost = math.inf
-        self._has_warned = False
 
         changed_at = 0
         if self._name and run.first_step:
@@ -78,8 +76,12 @@ class WatchedMetric:
         if not names:
             return False
         if self._name not in names:
-            self._warn_of_missing_metric(names)
-            return False
+            if math.isfinite(self._best_cost):  # An earlier evaluation had it.
+                return False
+            raise Refused(
+                f"the evaluation has no metric {self._name}, by which to choose the best model: write one of "
+                f"{', '.join(names)}"
+            )
 
         cost = coordinator.broadcast_json("cost", self._sign * metrics[self._name])
         if not math.isfinite(cost):
@@ -90,14 +92,6 @@ class WatchedMetric:
 
         self._best_cost = min(self._best_cost, cost)
         return math.isfinite(cost) and cost == self._best_cost
-
-    def _warn_of_missing_metric(self, names: list[str]) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            warn_in_first_process(
-                f"the evaluation has no metric {self._name}, so no model counts as the best and nothing "
-                f"stops the run; write one of {', '.join(names)}"
-            )
 
     def _update_plateau(self, settings: Plateau, cost: float) -> None:
         # Its relative tolerance would work the wrong way for a negative cost.

@@ -76,14 +76,14 @@ def compute_score(model: Model, rows: Any, labels: Any, weights: Any) -> float:
     return float(np.average(predicted == truth, weights=weights))
 
 
-def warn_of_raw_values(inputs: np.ndarray | jax.Array) -> None:
-    """Warns of an array that cannot be the result of the model's encoding, such as `frame.to_numpy()`."""
+def check_encoded(inputs: np.ndarray | jax.Array) -> None:
+    """Rejects an array that cannot be the result of the model's encoding, such as `frame.to_numpy()`."""
     if not isinstance(inputs, np.ndarray) or not inputs.size:
         return
     if inputs.dtype != np.float32 or np.abs(inputs).max() > FARTHEST:
-        warn(
-            "predict takes an array for rows that are scaled and encoded already, but this one seems to hold "
-            "raw values, for which its result is wrong; pass the data frame, with its column names"
+        raise Refused(
+            "predict takes an array for rows that are scaled and encoded already, as float32 between "
+            f"{-FARTHEST:g} and {FARTHEST:g}; for raw values, pass the data frame, with its column names"
         )
 
 

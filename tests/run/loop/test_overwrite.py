@@ -14,6 +14,7 @@ from support.second_runs import Killed, killed_at_first_save, make_experiment, m
 import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.processes import folder_lock
+from jaxdist.run.loop.overwrite import choose_resume
 from jaxdist.storage import paths
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
@@ -231,3 +232,9 @@ def test_an_outcome_keeps_its_history_when_a_resumed_run_removes_its_checkpoint(
     jd.train(make_experiment(steps=8, keep=keep), RUN)
     assert not (RUN / "checkpoints" / "4").exists()
     assert earlier.history["step"].tolist() == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("resume", [False, None, "no"])
+def test_an_unknown_value_of_resume_is_rejected(resume):
+    with pytest.raises(jd.Refused, match='to start over, write resume="overwrite"'):
+        choose_resume(resume, print, {})

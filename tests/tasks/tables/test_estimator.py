@@ -124,9 +124,9 @@ def test_a_row_without_values_keeps_its_place_and_gets_a_warning(model):
 
 
 @pytest.mark.medium
-def test_arrays_of_raw_values_are_not_taken_for_rows_in_silence(model):
+def test_arrays_of_raw_values_are_not_taken_for_encoded_rows(model):
     for raw_values in (np.float32(AGES), AGES / 100):
-        with pytest.warns(jd.ResultWarning, match="pass the data frame"):
+        with pytest.raises(jd.Refused, match="for raw values, pass the data frame"):
             model.predict(raw_values[:, None])
     with pytest.raises(jd.Refused, match=r"float64\[200, 2\]: expected float32\[any, 1\]; pass"):
         model.predict(make_frame().to_numpy())
