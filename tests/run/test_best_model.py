@@ -279,7 +279,8 @@ def test_a_new_initial_rate_keeps_the_reductions_so_far(tmp_path):
     jd.train(make_experiment(algorithm=jd.all_reduce(inject()), plateau=PLATEAU), tmp_path)
     slower = make_experiment(algorithm=jd.all_reduce(inject(0.02)), plateau=PLATEAU, steps=26)
     with pytest.warns(jd.ResultWarning, match="learning_rate was 0.05 and is 0.02"):
-        assert jd.train(slower, tmp_path).last["learning_rate"] == pytest.approx(0.2 * 0.02)
+        outcome = jd.train(slower, tmp_path, resume="force")
+    assert outcome.last["learning_rate"] == pytest.approx(0.2 * 0.02)
 
 
 @pytest.mark.slow
@@ -354,7 +355,7 @@ def test_no_later_start_removes_a_checkpoint_that_an_interval_has_kept(later_int
         keep = jd.checkpoint.Keep(newest=1, every=every)
         jd.train(make_experiment(steps=steps, keep=keep, save_every=1), tmp_path, verbose=False)
     assert jd.checkpoint.steps(tmp_path / "checkpoints") == (
-        [4, 10, 19] if later_interval else [4, 19]
+        [4, 7, 10, 12, 19] if later_interval else [4, 7, 12, 19]
     )
 
 

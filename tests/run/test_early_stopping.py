@@ -96,7 +96,7 @@ def test_a_run_that_resumes_ends_at_the_same_step(tmp_path, made):
     with pytest.raises(KeyError):
         jd.train(cut, tmp_path / "run", log=lambda line: None)
     with pytest.warns(jd.ResultWarning, match="the code of the stream"):
-        outcome = jd.train(made, tmp_path / "run", log=lambda line: None)
+        outcome = jd.train(made, tmp_path / "run", resume="force", log=lambda line: None)
     assert (outcome.step, outcome.finished) == (20, True)
 
 

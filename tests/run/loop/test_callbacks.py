@@ -53,7 +53,7 @@ def test_a_callback_gets_the_model_every_n_steps_also_after_a_resume(tmp_path):
         4: 6,
         8: 28,
     }
-    with pytest.raises(jd.Refused, match=r"write one of the steps \[6, 8\]"):
+    with pytest.raises(jd.Refused, match=r"write one of the steps \[3, 6, 8\]"):
         jd.load_model(tmp_path, step="best")
 
 

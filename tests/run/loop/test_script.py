@@ -55,7 +55,7 @@ def test_a_value_trains_as_its_config_file_does(tmp_path, made):
 
 @pytest.mark.slow
 @pytest.mark.essential
-def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, made):
+def test_a_run_that_a_mistake_has_ended_resumes_with_the_corrected_stream_by_force(tmp_path, made):
     jd.train(made(), tmp_path / "whole", log=quiet)
     experiment = made()
 
@@ -72,7 +72,7 @@ def test_a_run_that_a_mistake_has_ended_resumes_with_the_same_command(tmp_path, 
         jd.train(dataclasses.replace(experiment, task=failing), tmp_path / "cut", log=quiet)
     messages = []
     with pytest.warns(jd.ResultWarning, match="the code of the stream"):
-        outcome = jd.train(experiment, tmp_path / "cut", log=messages.append)
+        outcome = jd.train(experiment, tmp_path / "cut", resume="force", log=messages.append)
     assert any("resuming: step 9 of 12" in line for line in messages), messages
     assert outcome.finished
     assert runs.recorded(tmp_path / "cut") == runs.recorded(tmp_path / "whole")
@@ -272,9 +272,19 @@ def test_a_run_resumes_with_another_size_of_fsdp(made, tmp_path):
 
 
 @pytest.mark.medium
-def test_a_step_without_a_fingerprint_is_announced(made, tmp_path, monkeypatch):
-    messages = []
+def test_a_step_without_a_fingerprint_is_measured(tmp_path, monkeypatch):
+    def train(factor):
+        def loss(params, batch, key):
+            return factor * (params - batch.mean()) ** 2, {}
+
+        stream = jd.data.Stream(np.ones(2, np.float32), [[0], [1]], batch_size=1, seed=0)
+        task = jd.tasks.Task(loss_fn=loss, init=lambda key: jnp.zeros(()), stream=stream)
+        algorithm = jd.all_reduce(optax.sgd(0.1))
+        experiment = jd.Experiment(task=task, algorithm=algorithm, steps=2, workers=2, writers=())
+        return jd.train(experiment, tmp_path, verbose=False)
+
     monkeypatch.setattr(step_fingerprint, "_digest_step", lambda *given, **options: 1 / 0)
-    with pytest.warns(jd.ResultWarning, match="cannot be detected"):
-        assert jd.train(made(), tmp_path, log=messages.append).finished
-    assert sum("cannot be detected" in x and "ZeroDivisionError" in x for x in messages) == 1
+    assert train(1.0).finished
+    assert train(1.0).finished
+    with pytest.raises(jd.Refused, match="no fingerprint: loss at step 1 was 1 and is 2"):
+        train(2.0)

@@ -516,4 +516,4 @@ def cut_and_go_on(folder, writer):
     with pytest.raises(Killed):
         jd.train(cut, folder / "run", log=lambda line: None)
     with pytest.warns(jd.ResultWarning, match="the code of the stream"):
-        assert jd.train(made, folder / "run", log=lambda line: None).finished
+        assert jd.train(made, folder / "run", resume="force", log=lambda line: None).finished
