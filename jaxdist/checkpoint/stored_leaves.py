@@ -74,7 +74,7 @@ def plan_restore(
         origin = origins[i]
         if name not in stored and not (origin.sources and stored.keys() >= {*origin.sources}):
             origin = migrations.find_added_origin(name, stored) or origin
-        origin = _upcast_lora(origin, stored, leaf)
+        origin = _upcast_trained(origin, stored, leaf)
         origins[i] = _reshard_flat_state(origin, stored, leaf, shapes)
     _check_origins(step, saved, expected, origins, partial=partial is not None)
 
@@ -117,11 +117,13 @@ def build_leaves(data: Mapping[str, jax.Array], plan: Plan, leaves: Leaves) -> l
     ]
 
 
-def _upcast_lora(origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any]) -> Origin:
-    """Upcasts LoRA matrices to float32, since earlier releases trained them in half precision."""
+def _upcast_trained(origin: Origin, stored: Mapping[str, list[Any]], leaf: Sequence[Any]) -> Origin:
+    """Upcasts what was trained without master weights to float32, which changes no number."""
     name, _, dtype = leaf
     stored_dtypes = [stored[source][1] for source in origin.sources if source in stored]
-    if "['lora']" in name and dtype == "float32" and stored_dtypes in (["bfloat16"], ["float16"]):
+    is_trained = re.match(r"(shared|local)\b(?!\.(frozen|mutable))", name) or "['lora']" in name
+    is_half = stored_dtypes in (["bfloat16"], ["float16"])
+    if is_trained and is_half and dtype == "float32" and origin.compute is None:
         return origin._replace(compute=lambda x: x.astype(jnp.float32))
     return origin
 

@@ -77,14 +77,13 @@ def deal(
 def mask_weights(mask: ArrayLike) -> np.ndarray:
     """Weights that turn a plain mean over all positions into the mean over a mask.
 
-    A loss that divides by its own mask, `jnp.sum(mask * losses) / jnp.sum(mask)`, depends on how the batch is
-    split: each worker, and each accumulated part, divides by the mask of its own examples, and then all parts
-    get equal weight. Compute the weights from the mask of the whole batch instead, and write
+    Workers with their own models, as in `jd.diloco`, each divide a masked mean by their own count. To weight
+    their losses by these counts, compute the weights from the mask of the whole batch, and write
 
         loss = jnp.mean(batch["weight"] * losses)
 
-    This loss does not depend on the split, for `jd.all_reduce` and other algorithms that average gradients.
-    Multiply everything else that you average by the same weights.
+    Multiply everything else that you average by the same weights. Microbatches, and workers that average
+    their gradients, need none.
 
     Args:
       mask: true or 1 for the positions that count, of all workers: `[workers, examples, ...]`, or

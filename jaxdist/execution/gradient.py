@@ -1,6 +1,7 @@
 """Loss and gradient of one worker: microbatches, mixed precision, idle workers."""
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,7 +13,7 @@ from jaxdist import worker
 from jaxdist.data.example_axes import (
     LeafAxes,
 )
-from jaxdist.execution.loss import counters, declared_metrics, exact_tables
+from jaxdist.execution.loss import counters, declared_metrics, late_rounding
 from jaxdist.execution.loss.mixed_precision import mark_kept_entries
 from jaxdist.execution.loss.model_calls import (
     UPDATED,
@@ -23,6 +24,7 @@ from jaxdist.execution.loss.model_calls import (
     with_exact_teachers,
 )
 from jaxdist.execution.microbatches import average_over_microbatches
+from jaxdist.execution.whole_batch.plan import OWNS
 from jaxdist.jaxprs.questions import (
     OWN_FOLDER,
     Answer,
@@ -51,6 +53,9 @@ class LocalLoss(NamedTuple):
         their examples, and of their losses and aux.
       cast: `cast(weights, inputs)` -> both in the dtype in which the loss gets them.
       unmapped_gradient: `gradient`, for a trace outside the map over workers.
+      call: `call(function, weights, inputs, key)` calls any function like the loss, in its precision.
+      map_parts: the same for each microbatch; returns the mean, or merges what is declared.
+      plans: those of `whole_batch/planning.py` so far; None if the loss is not the one that is traced.
       is_private: whether `gradient` is that of DP-SGD. The algorithm must then see nothing else of the batch.
     """
 
@@ -59,6 +64,9 @@ class LocalLoss(NamedTuple):
     mean_gradient: GradientFn
     cast: Callable[[Weights, Inputs], tuple[Weights, Inputs]]
     unmapped_gradient: GradientFn
+    call: Callable[..., Any]
+    map_parts: Callable[..., Any]
+    plans: dict[Any, Any] | None = None
     is_private: bool = False
 
 
@@ -93,31 +101,54 @@ def local_loss(
         shapes = jax.tree.map(
             lambda x: jax.ShapeDtypeStruct(x.shape[leading:], x.dtype), inputs.batch
         )
-        other_leaves = jax.tree.leaves((inputs.mutable, inputs.step, inputs.loss_scale))
+        other_leaves = jax.tree.leaves(
+            (inputs.mutable, inputs.step, inputs.loss_scale, inputs.parts)
+        )
         return [*find_axes(shapes), *(None for _ in other_leaves)]
 
     def cast(weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
         inputs = inputs._replace(loss_scale=None)
-        cast_array = partial(_cast, dtype=dtype)
+        cast_array = None if dtype is None else partial(_cast, dtype=dtype)
         teacher_indices = teachers(weights, inputs)
         weights, inputs = cast_weights(cast_array, weights, inputs, keep_dtype, teacher_indices)
+        if cast_array is None:
+            return weights, inputs
         marks = zip(
             find_axes(inputs.batch), mark_kept_entries(keep_batch, inputs.batch), strict=True
         )
         is_cast = [axis is not None and not is_kept for axis, is_kept in marks]
         return weights, inputs._replace(batch=_map_marked(cast_array, inputs.batch, is_cast))
 
+    def call_cast(function: Loss, stored: Any, cast: Any, key: jax.Array) -> Any:
+        return (
+            function(*cast, key)
+            if dtype is None
+            else late_rounding.call(function, stored, cast, key)
+        )
+
+    def call(function: Loss, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+        with worker.forbid_communication():
+            return call_cast(function, (weights, inputs), cast(weights, inputs), key)
+
+    def part_loss(weights: Weights, inputs: Inputs, key: jax.Array) -> LossAndAux:
+        parts = inputs.parts
+        if parts is None or parts.plan is None:
+            return loss_of_inputs(weights, inputs._replace(parts=None), key)
+        return parts.plan.call(weights, inputs, key)
+
     @partial(jax.jit, inline=True)  # It is traced once, whoever calls it.
     def microbatch_loss(weights: Weights, inputs: Inputs, key: jax.Array) -> LossAndAux:
         compute_weights, compute_inputs = cast(weights, inputs)
         with worker.forbid_communication():
-            loss, aux = exact_tables.call(
-                loss_of_inputs, weights, compute_weights, compute_inputs, key
+            loss, aux = call_cast(
+                part_loss, (weights, inputs), (compute_weights, compute_inputs), key
             )
 
         aux = with_exact_teachers(aux, inputs, compute_inputs)
+        if inputs.parts is not None:
+            aux = declared_metrics.declare_rows(aux, inputs.parts.rows)
         if not returns_rows:
-            aux = declared_metrics.drop_rows(aux)
+            aux = declared_metrics.drop_rows(aux) | {x: aux[x] for x in aux if x == OWNS}
         if microbatches > 1:
             aux = _cast_for_averaging(inputs.batch, aux)
         return upcast(loss), aux
@@ -131,8 +162,16 @@ def local_loss(
         axis: int = 0,
     ) -> PyTree:
         """The mean of `function(weights, inputs, key)` over the microbatches."""
+
+        def call_part(inputs: Inputs, key: jax.Array, number: jax.Array | int) -> PyTree:
+            if inputs.parts is not None:
+                inputs = inputs._replace(
+                    parts=replace(inputs.parts, number=inputs.parts.number + number)
+                )
+            return function(weights, inputs, key)
+
         return average_over_microbatches(
-            partial(function, weights),
+            call_part,
             inputs,
             key,
             example_axes=find_input_axes(inputs, axis),
@@ -187,6 +226,8 @@ def local_loss(
         mean_gradient=_make_mean_gradient(worker_gradient, lanes_gradient),
         cast=cast,
         unmapped_gradient=gradient,
+        call=call,
+        map_parts=lambda function, *arguments: accumulate(partial(call, function), *arguments),
         is_private=private is not None,
     )
 
@@ -294,7 +335,7 @@ def _map_marked(
 
 
 def _cast(x: jax.Array, *, dtype: Any) -> jax.Array:
-    if dtype is None or not jnp.issubdtype(x.dtype, jnp.floating):
+    if not jnp.issubdtype(x.dtype, jnp.floating):
         return x
     return x.astype(dtype)
 

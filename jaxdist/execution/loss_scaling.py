@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jaxdist import worker
@@ -26,6 +27,7 @@ from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.optax_tools.local_skips import skip_local_updates
 from jaxdist.execution.gradient_report import norm
 from jaxdist.execution.loss.mixed_precision import LARGEST_SCALE
+from jaxdist.execution.sharding.placement import put_global
 from jaxdist.simulation.clock import Times
 from jaxdist.type_aliases import PyTree
 
@@ -65,6 +67,24 @@ def add_scale(state: State, initial: float | None) -> State:
         return state
     zero = jnp.int32(0)
     return with_loss_scale(state, LossScale(zero, zero, zero))
+
+
+def add_missing_scale(state: State, initial: float | None, sharding: Any, workers: int) -> State:
+    """`add_scale` outside a step, for a state that was made before the loss was known to need one."""
+    if (
+        initial is None
+        or get_loss_scale(state) is not None
+        or privacy.bounds(state.shared, state.local)
+    ):
+        return state
+    is_abstract = isinstance(state.step, jax.ShapeDtypeStruct)
+
+    def make_zeros() -> Any:
+        if is_abstract:
+            return jax.ShapeDtypeStruct((workers,), jnp.int32, sharding=sharding)
+        return put_global(np.zeros(workers, np.int32), sharding)
+
+    return with_loss_scale(state, LossScale(make_zeros(), make_zeros(), make_zeros()))
 
 
 def read_scale(state: State, initial: float | None) -> jax.Array | None:

@@ -20,7 +20,7 @@ Microbatch = tuple[dict[int, jax.Array], jax.Array]
 
 
 def average_over_microbatches(
-    function: Callable[[PyTree, jax.Array], PyTree],
+    function: Callable[[PyTree, jax.Array, jax.Array | int], PyTree],
     batch: PyTree,
     key: jax.Array,
     *,
@@ -28,7 +28,7 @@ def average_over_microbatches(
     count: int,
     axis: int = 0,
 ) -> PyTree:
-    """The mean of `function(microbatch, key)`, summed in float32 or wider; that of integers is rounded.
+    """The mean of `function(microbatch, key, number)` in float32 or wider; that of integers is rounded.
 
     Args:
       function: returns a pytree of arrays, and of declared metrics, which are merged in their own way.
@@ -48,7 +48,7 @@ def average_over_microbatches(
             is_uneven = leaves[i].shape[split_axis] % layout.count_example_devices(sizes) > 0
             if layout.EXAMPLES in sizes or (has_free_axis and is_uneven):
                 leaves[i] = layout.split_examples(leaves[i], split_axis)
-        return function(jax.tree.unflatten(structure, leaves), key)
+        return function(jax.tree.unflatten(structure, leaves), key, 0)
 
     split_leaves = {i: _split(leaves[i], count, split_axis) for i, split_axis in split_axes.items()}
     microbatches = (split_leaves, jnp.arange(count))
@@ -57,7 +57,7 @@ def average_over_microbatches(
     def evaluate(microbatch: Microbatch) -> tuple[PyTree, list[declared_metrics.Declared]]:
         examples, number = microbatch
         all_leaves = [examples.get(i, x) for i, x in enumerate(leaves)]
-        results = function(jax.tree.unflatten(structure, all_leaves), fold_in(key, number))
+        results = function(jax.tree.unflatten(structure, all_leaves), fold_in(key, number), number)
         return declared_metrics.split(results)
 
     def to_term(x: jax.Array) -> jax.Array:

@@ -20,11 +20,10 @@ class Execution(NamedTuple):
 
     Attributes:
       accumulate: split each worker's examples into this many microbatches, computed one after the other.
-        Loss, aux and gradient are averaged over them in float32 or wider. A loss that divides by the sum of
-        its own mask needs weights to stay exact: `jd.data.mask_weights`.
+        The loss, its gradient and the metrics are those of the whole batch, also for a masked mean or a sum.
       compute_dtype: cast floating parameters and examples to this dtype inside the loss
-        (`jnp.bfloat16`); the state stays as it is. `jnp.float16` comes with dynamic loss scaling. A
-        `jd.MixedPrecision` exempts some arrays.
+        (`jnp.bfloat16`); the state stays as it is. A product in float16 turns on dynamic loss scaling.
+        A `jd.MixedPrecision` exempts some arrays.
       batch_axes: where the leaves of a worker's batch have their examples: a pytree prefix of the batch, like
         `in_axes` of `jax.vmap`. It is 0 for `[examples, ...]` and 1 for `[time, examples, ...]`. None marks
         leaves without examples (class weights, running statistics), which, like single numbers, `accumulate`
@@ -66,6 +65,8 @@ class Execution(NamedTuple):
         jaxdist's own defaults for GPUs, and the value None leaves an option at XLA's default.
       allow: the name of a refusal to switch off, or several names. An error about a loss that probably does
         not train as it is meant to ends with its name. An ordinary correct program needs none.
+      master_weights: keep trained arrays that arrive in bfloat16 or float16 in float32, with their optimizer
+        state, because 16 bits round small updates away. The loss and the readout get the original dtype.
     """
 
     accumulate: int = 1
@@ -85,6 +86,7 @@ class Execution(NamedTuple):
     spread_examples: SpreadExamples = False
     compiler_options: Mapping[str, Any] | None = None
     allow: str | Sequence[str] = ()
+    master_weights: bool = True
 
     def make_mesh(
         self,

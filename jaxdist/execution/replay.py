@@ -25,6 +25,7 @@ from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.global_batches import constrain_to_layout, split_among_workers
 from jaxdist.execution.step_spec import StepSpec
+from jaxdist.execution.whole_batch import passes
 from jaxdist.jaxprs import non_finite
 from jaxdist.jaxprs.non_finite import Tracked
 from jaxdist.type_aliases import Params, PyTree
@@ -32,6 +33,11 @@ from jaxdist.utils import any_mesh, patches
 from jaxdist.utils.arguments import is_count
 from jaxdist.utils.keys import is_key
 from jaxdist.utils.result_warnings import ignore_warnings
+
+UNSEEN = (
+    "the compiled loss or gradient is not finite, but both are when they are computed operation by "
+    "operation, so a value is close to an overflow or a division by zero"
+)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -109,7 +115,9 @@ class Replayer:
             (loss, aux), gradient = self._compute_silently(weights, inputs, key)
             cause = ""
             if not _is_finite((loss, gradient)):
-                cause = _find_cause(self._spec, weights, inputs, key)
+                # A plan for the whole batch is traced already, and so has fewer lines of code to name.
+                cause = _find_cause(self._spec, weights, inputs._replace(parts=None), key)
+                cause = cause or _find_cause(self._spec, weights, inputs, key) or UNSEEN
 
         model = inputs.layout.join(*weights, inputs.mutable) if inputs.layout else weights.trained
         return Replay(
@@ -194,6 +202,7 @@ def _select_arguments(
 
     def make_arguments(state: State, batch: PyTree) -> Any:
         weights, inputs, key, _ = step.prepare_loss(spec, state, batch, step.step_key(spec, state))
+        inputs = passes.add_parts(spec, state, weights, inputs, key, step.find_active(spec, state))
         return workers.vary((weights.trained, inputs, key))
 
     if spec.axes.has_global_batches:
@@ -211,7 +220,11 @@ def _move_to_default_device(array: jax.Array) -> jax.Array:
 
 
 def _compute_gradient(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-    return spec.loss.unmapped_gradient(weights, inputs, key)
+    (loss, aux), gradient = spec.loss.unmapped_gradient(weights, inputs, key)
+    later = passes.compute_later_results(
+        spec, aux, (weights, inputs, key), None, communicates=False
+    )
+    return (loss, passes.fill_aux(aux, later)), gradient
 
 
 def _is_finite(tree: PyTree) -> bool:
@@ -231,7 +244,7 @@ def _call_eagerly(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Arr
             else leaf
             for leaf, axis in zip(leaves, axes, strict=True)
         ]
-        microbatch_inputs = inputs._replace(batch=structure.unflatten(microbatch))
+        microbatch_inputs = inputs._replace(batch=structure.unflatten(microbatch), parts=None)
         microbatch_key = key if microbatches == 1 else jax.random.fold_in(key, number)
         with jax.disable_jit():
             spec.traced(*spec.loss.cast(weights, microbatch_inputs), microbatch_key)
@@ -249,7 +262,9 @@ def _find_cause(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array
         *_track_leaves(weights.frozen, "the frozen array "),
         *_track_leaves(inputs.batch, "the worker's batch"),
         *_track_leaves(inputs.mutable, "the mutable array "),
-        *map(Tracked, jax.tree.leaves((inputs.step, inputs.loss_scale, key))),
+        *map(Tracked, jax.tree.leaves((inputs.step, inputs.loss_scale))),
+        *_track_leaves(inputs.parts, "a sum over the examples of all workers, "),
+        Tracked(key),
     ]
     results = non_finite.run_tracked(jaxpr, arguments)
     (loss, _), gradient = jax.tree.structure(shapes).unflatten(results)
@@ -272,10 +287,7 @@ def _describe_cause(loss: Tracked, gradient: PyTree) -> str:
                 f"the loss is finite, but gradient{jax.tree_util.keystr(path)} is not, because in the "
                 f"derivative {leaf.origin}"
             )
-    return (
-        "the compiled loss or gradient is not finite, but both are when they are computed operation by "
-        "operation, so a value is close to an overflow or a division by zero"
-    )
+    return ""
 
 
 def _is_tracked(leaf: Any) -> bool:

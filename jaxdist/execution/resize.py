@@ -9,6 +9,7 @@ import numpy as np
 
 from jaxdist.adapter.split_model import merge
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.loss_scale import Dtypes, get_dtypes, with_dtypes
 from jaxdist.algorithms.features.resizing import replace_outliers
 from jaxdist.errors import Refused
 from jaxdist.execution import program
@@ -89,7 +90,10 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
         )
 
     after.spec.axes.specs = {**before.spec.axes.specs, **after.spec.axes.specs}
-    resized = _resize_state(state, before, after, donate=donate)
+    # Without their dtypes, the master weights are not rounded on their way to the new workers.
+    dtypes = get_dtypes(state)
+    resized = _resize_state(with_dtypes(state, Dtypes()), before, after, donate=donate)
+    resized = resized._replace(state=with_dtypes(resized.state, dtypes))
     if donate:
         jax.tree.map(lambda x: x.delete(), state)
     return resized

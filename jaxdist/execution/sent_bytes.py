@@ -10,9 +10,11 @@ import numpy as np
 from jax.sharding import AbstractMesh, AxisType
 
 from jaxdist import audit, worker
+from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import Algorithm, BytesOfModel, State, has_no_peer
 from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.execution import worker_map
+from jaxdist.execution.master_weights import make_masters
 from jaxdist.type_aliases import Params
 from jaxdist.utils import keys
 
@@ -35,7 +37,8 @@ def sent_bytes(trainer: Any, params: Params, *, is_site: bool = False) -> Sent:
         size = count_in_hlo(trainer, params)
         return lambda steps: [size] * len(steps)
 
-    shapes = jax.tree.map(_make_placeholder, params)
+    shapes = jax.eval_shape(lambda model: model, split(params, trainer.spec.untrained))
+    shapes = jax.tree.map(_make_placeholder, make_masters(trainer.spec.execution, shapes))
     with worker.with_worker_count(workers):
         if isinstance(algorithm.bytes_per_step, BytesOfModel):
             bytes_at = algorithm.bytes_per_step.prepare(shapes)

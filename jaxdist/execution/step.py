@@ -8,20 +8,22 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist import worker
+from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import UPDATE, MeanUpdate, State
 from jaxdist.algorithms.features import compose, partition, statistics
+from jaxdist.algorithms.features.loss_scale import get_dtypes
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
-from jaxdist.execution import gradient_report, loss_scaling
+from jaxdist.execution import gradient_report, loss_scaling, master_weights
 from jaxdist.execution.gradient import where_active
 from jaxdist.execution.loss import after_update, counters, declared_metrics, legacy_keys
 from jaxdist.execution.loss.declared_metrics import Declared
 from jaxdist.execution.loss.microbatch_state import loss_scales
-from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
 from jaxdist.execution.sharding import mirrors, offloading
 from jaxdist.execution.step_metrics import StepOutputs
 from jaxdist.execution.step_spec import StateSpec, StepSpec, microbatch_shapes
+from jaxdist.execution.whole_batch import passes
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import error_texts, keys
 from jaxdist.worker import layout
@@ -61,12 +63,11 @@ Stepped = tuple[State, tuple[StepOutputs, dict[str, Any]]]
 
 def initial_state(spec: StateSpec, params: Params) -> State:
     """The initial state of one worker."""
-    state = loss_scaling.add_scale(spec.algorithm.init(params), _get_initial_scale(spec))
+    params = split(params, spec.untrained)
+    masters = master_weights.make_masters(spec.execution, params)
+    state = master_weights.note_dtypes(spec.algorithm.init(masters), params, masters)
+    state = loss_scaling.add_scale(state, spec.initial_scale)
     return State(state.step, state.shared, worker.vary(state.local))
-
-
-def _get_initial_scale(spec: StateSpec) -> float | None:
-    return resolve_precision(spec.execution.compute_dtype).loss_scale
 
 
 def gradient_point(spec: StateSpec, state: State) -> Params:
@@ -101,7 +102,8 @@ def worker_step(
     state = offloading.fetch(state)
     key = step_key(spec, state)
     weights, inputs, loss_key, key_masks = prepare_loss(spec, state, batch, key)
-    active = None if algorithm.active is None else worker.vary(algorithm.active(state))
+    active = find_active(spec, state)
+    inputs = passes.add_parts(spec, state, weights, inputs, loss_key, active)
 
     gradient = _compute_gradient(spec, weights, inputs, loss_key, active)
     updated = legacy_keys.flip_bits(gradient.updated, key_masks)
@@ -122,7 +124,7 @@ def worker_step(
         state,
         key=jax.random.fold_in(key, UPDATE),
         value=_withhold(gradient.loss) if spec.loss.is_private else gradient.loss,
-        objective=_make_objective(spec, weights.frozen, inputs, loss_key),
+        objective=_make_objective(spec, weights.frozen, inputs, loss_key, active),
         **variant,
         **spec.traced.changes.make_options(weights, inputs),
     )
@@ -162,6 +164,11 @@ def step_key(spec: StepSpec, state: State) -> jax.Array:
     return jax.random.fold_in(keys.key(spec.seed), state.step)
 
 
+def find_active(spec: StepSpec, state: State) -> jax.Array | None:
+    """Whether this worker takes part in the next step; None if all do."""
+    return None if spec.algorithm.active is None else worker.vary(spec.algorithm.active(state))
+
+
 def prepare_loss(
     spec: StepSpec, state: State, batch: PyTree, key: jax.Array
 ) -> tuple[Weights, Inputs, jax.Array, dict[int, jax.Array]]:
@@ -169,7 +176,7 @@ def prepare_loss(
     loss_key = jax.random.fold_in(key, worker.global_index())
     weights, inputs = _loss_arguments(spec, state, batch)
     inputs, key_masks = _fold_worker_into_keys(spec, weights, inputs)
-    inputs = inputs._replace(loss_scale=loss_scaling.read_scale(state, _get_initial_scale(spec)))
+    inputs = inputs._replace(loss_scale=loss_scaling.read_scale(state, spec.initial_scale))
     return weights, inputs, loss_key, key_masks
 
 
@@ -191,7 +198,7 @@ def _shares_gradient(spec: StepSpec) -> bool:
 def _compute_gradient(
     spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array, active: jax.Array | None
 ) -> Gradient:
-    """Evaluates the loss and its gradient, without communication. An idle worker gets zeros."""
+    """Evaluates the loss, its gradient and its metrics. An idle worker gets zeros."""
 
     def compute(weights: Weights) -> Any:
         if _shares_gradient(spec):
@@ -214,6 +221,10 @@ def _compute_gradient(
         grads = mirrors.constrain_like_params(grads, spec.axes.layouts)
 
     loss_term, aux_terms = terms
+    later = passes.compute_later_results(spec, aux, (weights, inputs, key), active)
+    later = where_active(lambda x: x, later, active=active, alone=False)
+    aux = passes.fill_aux(aux, later)
+    aux_terms = passes.fill_aux(aux_terms, later)
     metrics, declared = declared_metrics.split(_without_mutable(aux))
     metric_terms, _ = declared_metrics.split(_without_mutable(aux_terms))
     return Gradient(
@@ -274,14 +285,16 @@ def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weight
     weights = Weights(gradient_point(spec, state), partition.get_frozen_arrays(state))
     step = state.step if spec.traced.takes_step else None
     mutable = partition.read_mutable_tree(state, keeps_streams=not spec.axes.is_mapped)
-    return weights, Inputs(batch, mutable, partition.get_model_layout(state), step)
+    layout = partition.get_model_layout(state)
+    dtypes = get_dtypes(state)
+    return weights, Inputs(batch, mutable, layout, step, dtypes=dtypes if dtypes.names else None)
 
 
 def _loss_argument_shapes(
     spec: StepSpec, weights: Weights, inputs: Inputs
 ) -> tuple[Weights, Inputs]:
     """The shapes with which the user's loss is traced: one microbatch, in the compute dtype."""
-    microbatch = inputs._replace(batch=microbatch_shapes(spec, inputs.batch))
+    microbatch = inputs._replace(batch=microbatch_shapes(spec, inputs.batch), parts=None)
     return jax.eval_shape(spec.loss.cast, weights, microbatch)
 
 
@@ -324,7 +337,7 @@ def _fold_worker_into_keys(
 
 
 def _make_objective(
-    spec: StepSpec, frozen: PyTree, inputs: Inputs, key: jax.Array
+    spec: StepSpec, frozen: PyTree, inputs: Inputs, key: jax.Array, active: jax.Array | None
 ) -> jax.tree_util.Partial:
     """The loss of one worker as a function of the trained parameters."""
 
@@ -334,7 +347,10 @@ def _make_objective(
                 "differential privacy cannot be combined with an algorithm that evaluates the loss itself; "
                 "use an optimizer that needs only gradients"
             )
-        return spec.loss.value(Weights(params, frozen), inputs, key)
+        weights = Weights(params, frozen)
+        return spec.loss.value(
+            weights, passes.update_parts(spec, weights, inputs, key, active), key
+        )
 
     # An overflow in a gradient that the optimizer takes itself could not be skipped.
     return jax.tree_util.Partial(value, frozen, inputs._replace(loss_scale=None), key)

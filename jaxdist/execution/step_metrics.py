@@ -10,7 +10,7 @@ import jax.numpy as jnp
 from jaxdist import worker
 from jaxdist.communication import reduction
 from jaxdist.execution.loss import counters, declared_metrics
-from jaxdist.execution.loss.declared_metrics import Declared
+from jaxdist.execution.loss.declared_metrics import Declared, FoundRows
 from jaxdist.execution.metrics import Rows
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import PyTree
@@ -56,7 +56,8 @@ def step_metrics(
     flags = {"finite": outputs.finite} if spec.execution.finite else {}
     if spec.execution.metrics == "workers":
         active = {} if spec.algorithm.active is None else {"active": outputs.active}
-        values = declared_metrics.fill(outputs.values, outputs.declared)
+        declared = [x.value if isinstance(x, FoundRows) else x for x in outputs.declared]
+        values = declared_metrics.fill(outputs.values, declared)
         counts = {"schedule_counts": outputs.schedule_counts} if outputs.schedule_counts else {}
         return {"workers": values, **report, **active, **flags, **counts}
 
@@ -79,7 +80,7 @@ def _merge_workers(
 ) -> jax.Array:
     """The value of a declared metric for the whole batch, from those of the workers along an axis."""
     # The order of a sum over devices would depend on their number. Rows are only joined.
-    if spec.execution.reproducible and not isinstance(metric, Rows):
+    if spec.execution.reproducible and not isinstance(metric, Rows | FoundRows):
         gather = over_workers(worker.all_gather, (0,), None)
         metric, active = jax.tree.map(
             lambda x: jnp.moveaxis(gather(jnp.moveaxis(x, axis, 0)), 0, axis), (metric, active)

@@ -9,6 +9,7 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.dp_sgd.sampling import PoissonBatch
 from jaxdist.execution.gradient import LocalLoss
 from jaxdist.execution.loss import batch_axes
+from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.traced_loss import TracedLoss
 from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
@@ -48,6 +49,11 @@ class StateSpec(Protocol):
         """The index of worker 0 among all sites."""
         ...
 
+    @property
+    def initial_scale(self) -> float | None:
+        """The value at which the loss scale begins; None if there is none."""
+        ...
+
 
 class StepSpec(NamedTuple):
     """Everything that determines what a step computes.
@@ -64,6 +70,7 @@ class StepSpec(NamedTuple):
       untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
       first: the index of worker 0 among the workers of all sites that train one model.
       is_of_run: whether the metrics go into the records of a run, which hold only numbers.
+      loss_scale: the value at which a loss scale begins, if one is needed; None if there must be none.
     """
 
     algorithm: Algorithm
@@ -77,6 +84,13 @@ class StepSpec(NamedTuple):
     untrained: Untrained = NOTHING
     first: int = 0
     is_of_run: bool = False
+    loss_scale: float | None = None
+
+    @property
+    def initial_scale(self) -> float | None:
+        """That of this step; None unless it computes in float16, as far as its loss has been traced."""
+        is_cast = resolve_precision(self.execution.compute_dtype).loss_scale is not None
+        return self.loss_scale if is_cast or self.traced.multiplies_float16 else None
 
 
 def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:

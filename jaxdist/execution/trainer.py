@@ -7,11 +7,12 @@ from typing import Any
 
 import jax
 import numpy as np
-from jax.sharding import Mesh, NamedSharding
+from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
+from jaxdist.algorithms.features.loss_scale import get_loss_scale
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.execution import detectors, frozen, interrupts, program
@@ -21,6 +22,7 @@ from jaxdist.execution.dispatcher import Metrics, StepDispatcher
 from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.loss_probe import Sample
+from jaxdist.execution.loss_scaling import add_missing_scale
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
@@ -40,6 +42,7 @@ from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
+from jaxdist.worker import AXIS
 
 
 @dataclass(init=False, eq=False, repr=False)
@@ -142,7 +145,7 @@ class Trainer:
             pinned = _leaf_shardings(self._abstract_state(shapes, annotated))
         state = self.programs.start(pinned, jax.tree.map(put_global, params, shardings))
         # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
-        return jax.block_until_ready(self._move_step(state))
+        return jax.block_until_ready(self._move_step(self._add_loss_scale(state)))
 
     def _take_mesh_of(self, params: Params | TracedParams) -> None:
         """Moves a trainer that has no mesh of the user's to the one on which its first model is placed."""
@@ -416,7 +419,8 @@ class Trainer:
         shapes = jax.eval_shape(lambda tree: tree, batch)
         shardings = self._placer.make_shardings(batch, leading=0, for_step=True)
         return self.compiled.lower(
-            self._move_step_back(state), program.with_shardings(shapes, shardings)
+            self._move_step_back(self._add_loss_scale(state)),
+            program.with_shardings(shapes, shardings),
         )
 
     @under_any_mesh
@@ -468,16 +472,27 @@ class Trainer:
             on_host = is_numpy and self.inner_mesh.size == 1
             if not on_host:
                 batch = self._placer.put(batch, leading=leading, for_step=True)
-            if batch is original_batch:
-                self._ready_layouts[layout] = on_host
             # A run knows whether its code is new, and measures before its first step.
-            if not (self._checks.has_measured or self.spec.is_of_run or is_tracing()):
+            if not (self._checks.has_measured or self.spec.is_of_run):
                 warn_of_split(self, state, batch, leading=leading)
+            if batch is original_batch and not is_tracing():
+                self._ready_layouts[layout] = on_host
 
+        if self.spec.traced.multiplies_float16 and get_loss_scale(state) is None:
+            state = self._add_loss_scale(state)
+            is_newest = False
         state, metrics = self._dispatcher.run(
             self.programs, state, batch, leading=leading, on_host=on_host, is_newest=is_newest
         )
         return state, self._to_user_mesh(metrics)
+
+    def _add_loss_scale(self, state: State) -> State:
+        """Only a batch shows that a model casts itself to float16, so an earlier state has no scale."""
+        mesh = self.inner_mesh
+        sharding = NamedSharding(
+            mesh, PartitionSpec(AXIS) if AXIS in mesh.axis_names else PartitionSpec()
+        )
+        return add_missing_scale(state, self.spec.initial_scale, sharding, self.workers)
 
     def _as_arrays(self, batch: PyTree, leading: int) -> PyTree:
         """Converts tensors and Python numbers; a batch that has none is returned itself."""

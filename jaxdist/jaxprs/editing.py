@@ -11,8 +11,14 @@ from jax import lax
 from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
 
 from jaxdist.jaxprs import Atom, JaxprEqn, Var, get_array_type
-from jaxdist.jaxprs.table import CALLS, count_scan_operands, get_primitive_name
-from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs
+from jaxdist.jaxprs.table import (
+    ANY_CALLS,
+    CALLS,
+    HOST_CALLS,
+    count_scan_operands,
+    get_primitive_name,
+)
+from jaxdist.jaxprs.traversal import interpret, is_jaxpr, list_nested_jaxprs
 from jaxdist.utils import compat
 
 
@@ -66,6 +72,14 @@ def run_equation(program: ClosedJaxpr, equation: JaxprEqn, operands: Sequence[An
     return jaxpr_as_fun(ClosedJaxpr(jaxpr, []))(*arguments.values())
 
 
+def run_with_operands(
+    program: ClosedJaxpr, equation: JaxprEqn, operands: Sequence[Any]
+) -> list[Any]:
+    """`run_equation` with operands that may differ from its literals, or from each other."""
+    variables: list[Atom] = [Var(atom.aval) for atom in equation.invars]
+    return run_equation(program, equation.replace(invars=variables), operands)
+
+
 def trace_equation(function: Callable[..., Any], *operands: Any) -> Any:
     """The equation to which a function is traced, such as a jitted one; None if there are several."""
     first, *others = jax.make_jaxpr(function)(*operands).eqns
@@ -76,6 +90,14 @@ def list_shapes(atoms: Sequence[Atom]) -> list[jax.ShapeDtypeStruct]:
     """The types of variables, without their shardings."""
     avals = map(get_array_type, atoms)
     return [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in avals]
+
+
+def list_types(program: ClosedJaxpr) -> list[jax.ShapeDtypeStruct]:
+    """The types of the arguments of a jaxpr, with their shardings."""
+    return [
+        jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding, weak_type=x.weak_type)
+        for x in map(get_array_type, program.jaxpr.invars)
+    ]
 
 
 def remove_dead_code(
@@ -140,6 +162,33 @@ def replace_equations(program: Any, change: Callable[[Sequence[JaxprEqn]], list[
     if inner is not program:  # Before JAX 0.11, a ClosedJaxpr wraps a Jaxpr.
         return program.replace(jaxpr=replace_equations(inner, change))
     return program.replace(eqns=change(program.eqns))
+
+
+def map_equations(program: Any, change: Callable[[JaxprEqn], list[JaxprEqn]]) -> Any:
+    """Replaces each equation of a jaxpr by a list, also inside of calls, scans and conditionals."""
+
+    def map_param(value: Any) -> Any:
+        if type(value) is tuple:
+            return tuple(map(map_param, value))
+        return map_equations(value, change) if is_jaxpr(value) else value
+
+    def enter(equation: JaxprEqn) -> JaxprEqn:
+        if get_primitive_name(equation) not in {*ANY_CALLS, "scan", "cond"}:
+            return equation
+        return equation.replace(params={k: map_param(x) for k, x in equation.params.items()})
+
+    return replace_equations(program, lambda block: [y for x in block for y in change(enter(x))])
+
+
+def remove_prints(program: ClosedJaxpr) -> ClosedJaxpr:
+    """A jaxpr without the callbacks that return nothing, which dead code elimination keeps."""
+
+    def is_print(equation: JaxprEqn) -> bool:
+        return get_primitive_name(equation) in HOST_CALLS and not equation.outvars
+
+    if not program.effects:
+        return program
+    return map_equations(program, lambda x: [] if is_print(x) else [x])
 
 
 def make_slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:

@@ -91,6 +91,17 @@ def draws_numbers(program: AnyJaxpr) -> bool:
     return any(get_primitive_name(equation) in DRAWS for equation in walk_equations(program))
 
 
+def multiplies_float16(program: AnyJaxpr) -> bool:
+    """Whether a jaxpr has a product with a factor in float16."""
+    products = ("dot_general", "conv_general_dilated", "ragged_dot", "mul", *KERNELS)
+    return any(
+        getattr(x.aval, "dtype", None) == jnp.float16
+        for equation in walk_equations(program)
+        if get_primitive_name(equation).startswith(products)
+        for x in equation.invars
+    )
+
+
 def has_unbounded_time(program: AnyJaxpr) -> Answer:
     """Whether the duration of a jaxpr does not follow from its shapes."""
     return contains(

@@ -6,8 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 import jax
 import numpy as np
 
+from jaxdist.adapter.split_model import split
 from jaxdist.algorithms.base import State, bytes_sent
 from jaxdist.audit.stablehlo import Collective, collectives
+from jaxdist.execution.master_weights import make_masters
 from jaxdist.execution.trainer import Trainer
 from jaxdist.testing.report import Held, LawBroken
 from jaxdist.type_aliases import Params, PyTree
@@ -107,8 +109,9 @@ def declared_bytes(
     if algorithm.bytes_per_step is None:
         return Held(BYTES, f"not declared; the program always sends {always}")
     declared = []
+    masters = make_masters(trainer.spec.execution, split(params, trainer.spec.untrained))
     for step in range(steps):
-        sent = bytes_sent(algorithm, params, step, workers=trainer.workers)
+        sent = bytes_sent(algorithm, masters, step, workers=trainer.workers)
         possible = _possible(sends, None if branches is None else branches(step))
         if sent not in {always + more for more in possible}:
             raise LawBroken(

@@ -17,6 +17,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 import jaxdist as jd
 from jaxdist import checkpoint
 from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.partition import SharedEntries
 from jaxdist.checkpoint import writing
 from jaxdist.processes import keepalive
 from jaxdist.storage import manifest
@@ -312,16 +313,19 @@ def test_another_tree_shape_or_dtype_is_named(two_steps, change, message):
 
 
 @pytest.mark.medium
-def test_matrices_of_lora_are_widened_and_no_others(two_steps, tmp_path):
-    """Earlier releases trained them in the precision in which the model computed."""
+def test_trained_arrays_are_widened_and_frozen_ones_are_not(two_steps, tmp_path):
+    """A run without master weights has stored them in 16 bits."""
     half, whole = jnp.full((2, 2), 0.1, jnp.bfloat16), jnp.zeros((2, 2))
-    state = two_steps[1]._replace(shared={"lora": half, "base": half})
+    state = two_steps[1]._replace(shared=SharedEntries({"lora": half}, {"base": half}, {}, None))
     checkpoint.save(tmp_path, 1, state)
-    restored = checkpoint.restore(tmp_path, state._replace(shared={"lora": whole, "base": half}))
-    assert restored.state.shared["lora"].dtype == jnp.float32
-    assert (restored.state.shared["lora"] == half.astype(jnp.float32)).all()
+    like = state._replace(shared=state.shared._replace(algorithm={"lora": whole}))
+    restored = checkpoint.restore(tmp_path, like).state.shared.algorithm["lora"]
+    assert restored.dtype == jnp.float32
+    assert (restored == half.astype(jnp.float32)).all()
     with pytest.raises(jd.Refused, match=r"\['base'\] has dtype bfloat16, expected float32"):
-        checkpoint.restore(tmp_path, state._replace(shared={"lora": half, "base": whole}))
+        checkpoint.restore(
+            tmp_path, state._replace(shared=state.shared._replace(frozen={"base": whole}))
+        )
 
 
 @pytest.mark.parametrize("dtype", [jnp.float32, jnp.bfloat16])

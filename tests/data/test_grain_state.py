@@ -98,8 +98,7 @@ def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path, monkeypatch
         experiment = jd.Experiment(
             algorithm=algorithm, task=task, steps=steps, workers=2, writers=()
         )
-        with pytest.warns(jd.ResultWarning, match="the trained weights are bfloat16, which rounds"):
-            jd.train(experiment, tmp_path, verbose=False)
+        jd.train(experiment, tmp_path, verbose=False)
         return source.reads
 
     train(30)

@@ -129,7 +129,7 @@ def test_arrays_after_the_loss_come_back_for_all_examples():
     [
         (lambda w, x: (w, {"a": jd.metrics.Mean(x.mean(), weight=x)}), r"weight=mask.sum\(\)"),
         (lambda w, x: (w, {"a": jd.metrics.Sum({"b": x})}), "has a dict"),
-        (lambda w, x: (jd.metrics.Mean(w, weight=2), {}), "mask_weights"),
+        (lambda w, x: (jd.metrics.Mean(w, weight=2), {}), "return the masked mean itself"),
     ],
 )
 def test_a_wrong_declaration_gets_its_fix(loss, message):

@@ -280,18 +280,11 @@ def test_a_loop_compiles_once(kind, worker_axis, caplog):
 
 
 @FORMS
-def test_microbatches_are_slices_of_the_global_batch(worker_axis):
+def test_microbatches_give_the_step_of_the_global_batch(worker_axis):
     trainer = jd.execute(
         DATA_PARALLEL, loss_fn, mesh=make_mesh(), worker_axis=worker_axis, accumulate=2
     )
-    with pytest.warns(jd.ResultWarning, match="accumulate=2 the batch has"):
-        assert_close(train(trainer), take_local_steps(2 * trainer.workers))
-
-
-def test_a_warning_of_a_split_loss_names_the_call_that_keeps_it_whole():
-    trainer = jd.execute(DATA_PARALLEL, loss_fn, worker_axis="data")
-    with pytest.warns(jd.ResultWarning, match="without worker_axis='data', on global batches"):
-        trainer.step(trainer.init(PARAMS), BATCH)
+    assert_close(train(trainer), take_step())
 
 
 def test_another_trainer_continues_a_state_in_its_layout():

@@ -55,3 +55,66 @@ def test_pooling_windows_lose_no_terms(standard_promotion):
     made = jd.execute(jd.all_reduce(optax.sgd(1.0)), pooled, workers=1, compute_dtype=jnp.bfloat16)
     _, metrics = made.step(made.init(jnp.ones(())), np.ones((1, 32, 32), np.float32))
     assert metrics["loss"] == 1
+
+
+@pytest.mark.parametrize(
+    "wrap", [lambda f: f, jax.jit, jax.checkpoint], ids=["plain", "jit", "remat"]
+)
+def test_the_batch_is_rounded_only_where_it_meets_a_weight(wrap, standard_promotion):
+    times = np.float32([601, 803, 905, 999])
+
+    def loss_fn(w, times):
+        assert times.dtype == jnp.bfloat16
+        return (w * wrap(lambda t: jnp.sin(t / 2))(times)).astype(jnp.float32).mean()
+
+    trainer = jd.execute(
+        jd.all_reduce(optax.sgd(1.0)), loss_fn, accumulate=2, compute_dtype=jnp.bfloat16
+    )
+    state, _ = trainer.step(trainer.init(0.0), times)
+    assert -trainer.readout(state) == pytest.approx(np.sin(times / 2).mean(), abs=2**-8)
+
+
+def test_a_frozen_table_stays_exact_inside_a_scan(standard_promotion):
+    def loss_fn(model, levels):
+        noise = jax.lax.map(lambda t: jnp.sqrt(1 - model["alphas"][t]), levels)
+        return (model["w"] * noise).astype(jnp.float32).mean()
+
+    algorithm = jd.all_reduce(optax.sgd(1.0))
+    trainer = jd.execute(algorithm, loss_fn, frozen="alphas", compute_dtype=jnp.bfloat16)
+    state = trainer.init({"w": 1.0, "alphas": np.float32([0.9999, 0.5])})
+    assert trainer.step(state, np.zeros(8, np.int32))[1]["loss"] == pytest.approx(0.01, rel=0.01)
+
+
+def cast_itself(w, x):
+    return 2.0**-30 * (x.astype(jnp.float16) @ w.astype(jnp.float16)).astype(jnp.float32).mean()
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"worker_axis": "data"}, {"compute_dtype": jnp.bfloat16}], ids=str
+)
+def test_a_model_that_casts_itself_to_float16_gets_a_loss_scale(options):
+    trainer = jd.execute(jd.all_reduce(optax.sgd(2.0**30)), cast_itself, **options)
+    state, metrics = trainer.steps(
+        trainer.init(np.zeros(2, np.float32)), np.ones((2, 8, 2), np.float32)
+    )
+    assert trainer.readout(state).tolist() == [-2, -2]
+    assert metrics["loss_scale"].tolist() == [2**15] * 2
+
+
+def test_the_scale_of_such_a_model_can_be_turned_off():
+    precision = jd.MixedPrecision(None, loss_scale=None)
+    trainer = jd.execute(jd.all_reduce(optax.sgd(2.0**30)), cast_itself, compute_dtype=precision)
+    state, metrics = trainer.step(
+        trainer.init(np.zeros(2, np.float32)), np.ones((8, 2), np.float32)
+    )
+    assert "loss_scale" not in metrics
+    assert not trainer.readout(state).any()
+
+
+def test_a_checked_trainer_starts_with_the_scale_so_that_a_scan_can_carry_its_state():
+    trainer = jd.execute(jd.all_reduce(optax.sgd(2.0**30)), cast_itself)
+    start, batches = np.zeros(2, np.float32), np.ones((2, 8, 2), np.float32)
+    trainer.init(start)
+    trainer.check(trainer.abstract_state(start), batches[0])
+    state, _ = jax.lax.scan(trainer.step, trainer.init(start), batches)
+    assert trainer.readout(state).tolist() == [-2, -2]

@@ -25,7 +25,7 @@ def loss(params, batch, key):
 
 @pytest.mark.parametrize("devices", [1, 2, 4])
 def test_a_loss_is_traced_once_for_the_checks_and_its_gradient(devices):
-    """And not once more: tracing a large model can take a minute."""
+    """And once for a larger batch, but not more: tracing a large model can take a minute."""
     traced = []
 
     def probe(params, batch, key):
@@ -35,7 +35,7 @@ def test_a_loss_is_traced_once_for_the_checks_and_its_gradient(devices):
     mesh = jax.make_mesh((devices,), ("worker",), devices=jax.devices()[:devices])
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), probe, workers=4, mesh=mesh)
     trainer.step(trainer.init(jnp.ones(3)), np.ones((4, 3), np.float32))
-    assert len(traced) == 1
+    assert len(traced) == 2
 
 
 def test_a_lambda_in_a_loop_is_traced_once():

@@ -103,7 +103,7 @@ def test_the_loss_is_traced_once_and_its_error_is_short(worker_axis, kind):
         trainer = jd.execute(DATA_PARALLEL, loss, worker_axis=worker_axis)
         state = assert_takes_the_step(trainer)
         state, _ = trainer.step(state, trainer.put_batch(X))
-        assert len(shapes) == 1
+        assert len(shapes) == (1 if worker_axis is None else 2)  # a slice, and the whole batch
 
         with pytest.raises(TypeError) as error:
             trainer.step(state, X.T)

@@ -234,10 +234,10 @@ def test_new_workers_begin_with_the_lowest_scale():
 
 
 @pytest.mark.parametrize("keep_batch", [1, "1/year", ["1"]])
-def test_kept_entries_of_a_batch_are_exact(keep_batch):
+def test_kept_entries_of_a_batch_are_exact(keep_batch, standard_promotion):
     def loss(w, batch):
         x, targets = batch
-        return (w * x).mean(), {"x": x.mean(), "year": targets["year"].mean()}
+        return (w * x).mean(), {"x": (w + x).mean(), "year": (w + targets["year"]).mean()}
 
     precision = jd.MixedPrecision(jnp.bfloat16, keep_batch=keep_batch)
     trainer = make_trainer(DILOCO, loss, dtype=precision, accumulate=2)
@@ -255,7 +255,7 @@ def test_an_invalid_option_is_named(options):
 
 
 @pytest.mark.parametrize("dtype", [np.float32, bool])
-def test_a_mask_whose_sum_overflows_gets_a_warning_whose_fix_works(dtype, standard_promotion):
+def test_the_count_of_a_mask_does_not_overflow(dtype, standard_promotion):
     def fit(reduce):
         def loss(w, mask):
             return reduce(w * mask) / jnp.maximum(reduce(mask), 1)
@@ -264,9 +264,7 @@ def test_a_mask_whose_sum_overflows_gets_a_warning_whose_fix_works(dtype, standa
         state, _ = trainer.step(trainer.init(0.0), np.ones((1, 64, 1024), dtype))
         return trainer.readout(state)
 
-    with pytest.warns(jd.ResultWarning, match=r"astype\(jnp.float32\) before you sum"):
-        assert fit(jnp.sum) == 0
-    assert fit(lambda x: x.astype(jnp.float32).sum()) == fit(jnp.mean) == -0.5
+    assert fit(jnp.sum) == fit(jnp.mean) == -0.5
 
 
 def test_an_error_from_float32_noise_names_the_compute_dtype():

@@ -219,25 +219,3 @@ def test_statistics_in_the_state_of_a_module_are_updated_as_by_the_module():
     trainer = trainer_of(lambda state, x, key: (nnx.merge(graph, state)(x).sum(), {}))
     trained = trainer.readout(trainer.step(trainer.init(state), X)[0])
     np.testing.assert_allclose(trained["mean"][...], X.mean((0, 1)) / 2, atol=1e-6)
-
-
-def test_state_that_is_no_mean_over_the_examples_is_named_under_accumulation():
-    def accumulate(update):
-        def loss(model, x, key):
-            return model["w"], {"state": update(model["state"], x[:, 0])}
-
-        trainer = trainer_of(loss, mutable="state", accumulate=2)
-        trainer.check(trainer.abstract_state({"w": 1.0, "state": jnp.ones(8)}), X)
-
-    for update in (
-        lambda queue, x: queue.at[: len(x)].set(x),
-        lambda queue, x: jnp.concatenate([queue[len(x) :], x]),
-        lambda codes, x: (codes + 0.1 * x.sum()) / (1 + 0.1 * (x > 0).sum()),
-        lambda total, x: total + x.sum(),
-        lambda seen, x: seen + len(x),
-        lambda largest, x: jnp.maximum(largest, x.max()),
-    ):
-        with pytest.warns(UserWarning, match="'state' is not a mean over the examples"):
-            accumulate(update)
-    accumulate(lambda frames, x: frames + 2)  # A microbatch happens to have two examples.
-    accumulate(lambda old, x: 0.9 * old + 0.1 * nn.softmax(x).var() + x.mean(where=x > 0))

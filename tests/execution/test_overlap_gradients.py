@@ -194,7 +194,7 @@ def test_a_gradient_that_is_not_finite_in_one_layer_is_blamed_on_its_worker(on_g
     params = jax.tree.map(np.float32, START)
     batch = np.float32(BATCHES[0])
     batch[2, 0, 0] = params["w"][1, 0, 0]
-    trainer = trainer_of(with_root, algorithm=jd.all_reduce, finite=True)
+    trainer = trainer_of(with_root, algorithm=jd.all_reduce, finite=True, allow="split_batch")
     _, metrics = trainer.step(trainer.init(params), batch)
     assert np.argwhere(~np.asarray(metrics["finite"])).tolist() == [[2, 2]]  # the loss, shift, w
 

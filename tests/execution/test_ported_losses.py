@@ -29,8 +29,8 @@ def test_tables_and_frozen_statistics_stay_exact_in_mixed_precision():
 
     def loss(model, x, key):
         seen.append(jax.tree.map(lambda x: x.dtype.itemsize, model))
-        noise = jnp.take(jnp.sqrt(1 - model["alphas"]), jnp.int32(x[0, 0] > 100))
-        return (x[0] + model["params"]["bias"])[0], {"noise": noise}
+        noise = jnp.take(jnp.sqrt(1 - model["alphas"]), jnp.int32(x.max() > 100))
+        return (x[:, :1] + model["params"]["bias"][None]).mean(), {"noise": noise}
 
     options = {
         "workers": 2,
@@ -60,8 +60,7 @@ def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dty
         return 1 - trainer.readout(trainer.step(state, np.int32([[0, 9]] * 2))[0])["w"]
 
     np.testing.assert_allclose(gradient(noise), np.sqrt(1 - alphas[[0, 9]]), rtol=2**-8)
-    with pytest.warns(UserWarning, match="keep='alphas'"):
-        gradient(jax.checkpoint(noise))
+    np.testing.assert_array_equal(gradient(jax.checkpoint(noise)), gradient(noise))
 
 
 @pytest.mark.medium
@@ -176,6 +175,7 @@ def test_a_pure_callback_gets_whole_arrays_in_a_worker_with_several_devices():
     def loss(w, x, key):
         return w * jax.pure_callback(np.max, x[0, 0], x), {}
 
-    trainer = jd.execute(SGD, loss, workers=2, mesh=jax.make_mesh((2, 2), ("worker", "fsdp")))
+    mesh = jax.make_mesh((2, 2), ("worker", "fsdp"))
+    trainer = jd.execute(SGD, loss, workers=2, mesh=mesh, allow="split_batch")
     _, metrics = trainer.step(trainer.init(1.0), X)
     assert float(metrics["loss"]) == pytest.approx(X.max((1, 2)).mean())

@@ -30,8 +30,8 @@ def check_running_mean(decay, dtype):
     trainer.check(trainer.abstract_state({"w": jnp.ones(()), "state": jnp.zeros(())}), X)
 
 
-def test_only_a_decay_that_the_dtype_rounds_to_one_gets_a_warning():
-    with pytest.warns(jd.ResultWarning, match="'state' uses a decay that is rounded to 1"):
+def test_only_a_decay_that_the_dtype_rounds_to_one_is_rejected():
+    with pytest.raises(jd.Refused, match="'state' uses a decay that is rounded to 1"):
         check_running_mean(0.999, jnp.bfloat16)
     check_running_mean(0.999, jnp.float16)
     check_running_mean(0.9, jnp.bfloat16)

@@ -1,6 +1,4 @@
-"""The first step measures whether splitting the batch changes the loss or a metric, and warns only then."""
-
-import warnings
+"""A loss that cannot be computed in parts is rejected, and one that only looks so is not."""
 
 import jax
 import jax.numpy as jnp
@@ -9,407 +7,280 @@ import optax
 import pytest
 from flax import linen as nn
 from flax import nnx
-from jax.sharding import AxisType, NamedSharding
-from jax.sharding import PartitionSpec as P
+from jax import lax
+from stand_ins.split_losses import (
+    BATCH,
+    PARAMS,
+    N,
+    assert_exact,
+    embed,
+    errors,
+    make_mesh,
+    masked,
+    predict,
+    take_step,
+)
 
 import jaxdist as jd
 from jaxdist.execution.detectors import split_batches
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 ALL_REDUCE = jd.all_reduce(optax.sgd(0.1))
-LOCAL_SGD = jd.local_sgd(optax.sgd(0.1), period=4)
-CHANGED = "is no mean over separate examples"
-# All axes have the length of a microbatch, so that no shape tells the examples from the others.
-N = 4
-RNG = np.random.default_rng(0)
-WEIGHTS = RNG.normal(0, 0.5, (N, N)).astype(np.float32)
-BATCH = {
-    "x": RNG.normal(size=(2, 2 * N, N, N)).astype(np.float32),
-    "tokens": RNG.integers(N, size=(2, 2 * N, N), dtype=np.int32),
-    "mask": (RNG.random((2, 2 * N, N)) < 0.6).astype(np.float32),
-}
-GLOBAL_BATCH = jax.tree.map(np.concatenate, BATCH)
+COMBINES = "combines different examples"
+
+
+@pytest.fixture(autouse=True)
+def rank_promotion():
+    with jax.numpy_rank_promotion("allow"):
+        yield
 
 
 @pytest.fixture
 def measurements(monkeypatch):
-    """The results of all measurements. One that fails would be silent, so here it fails the test."""
     results = []
-    errors = []
-    measure = split_batches.measure_interactions
+    measure = split_batches.find_false_claims
 
     def record(*arguments):
-        try:
-            results.append(measure(*arguments))
-        except Exception as error:
-            errors.append(error)
-            raise
+        results.append(measure(*arguments))
         return results[-1]
 
-    monkeypatch.setattr(split_batches, "measure_interactions", record)
-    yield results
-    if errors:
-        raise errors[0]
+    monkeypatch.setattr(split_batches, "find_false_claims", record)
+    return results
 
 
-def take_step(loss_fn, batch=BATCH, *, params=WEIGHTS, algorithm=ALL_REDUCE, **options):
-    """Returns the warnings of two steps."""
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", jd.ResultWarning)
-        trainer = jd.execute(algorithm, loss_fn, **options)
-        state, _ = trainer.step(trainer.init(params), batch)
-        trainer.step(state, batch)
-    return [str(warning.message) for warning in caught]
+def encode(params, batch):
+    return predict(params, batch).sum(1)
 
 
-def train_mean(loss, **options):
-    def loss_fn(w, batch, key):
-        arguments = (w, batch, key)[: loss.__code__.co_argcount]
-        return jnp.mean(loss(*arguments).astype(jnp.float32))
-
-    return take_step(loss_fn, **{"workers": 2, "accumulate": 2, **options})
-
-
-def errors(w, batch):
-    logits = (batch["x"] @ w).astype(jnp.float32)
-    return optax.softmax_cross_entropy_with_integer_labels(logits, batch["tokens"])
+def clip(params, batch):
+    logits = encode(params, batch) @ params["table"][batch["labels"]].sum(1).T
+    labels = jnp.arange(len(logits))
+    return optax.softmax_cross_entropy_with_integer_labels(
+        logits.astype(jnp.float32), labels
+    ).mean()
 
 
-def masked(w, batch):
-    return (errors(w, batch) * batch["mask"]).sum() / batch["mask"].sum()
+def cox(params, batch):
+    risks = encode(params, batch).sum(1)
+    return (lax.cumlogsumexp(risks) - risks).mean()
 
 
-def embed_images(w, batch):
-    x = jax.lax.conv(batch["x"][:, None], w[None, None], (1, 1), "SAME")
-    return nn.max_pool(x.transpose(0, 2, 3, 1), (2, 2), (2, 2)).reshape(len(x), -1) @ w
+def along_time(params, batch):
+    x = embed(params, batch)
+    return lax.scan(lambda h, x: (jnp.tanh(h @ params["head"] + x), h), x[0] * 0, x)[1].mean()
 
 
-def embed_tokens(w, batch):
-    def layer(x, w):
-        x = x + nn.dot_product_attention(*[x[:, :, None]] * 3)[:, :, 0]
-        return jax.nn.gelu(x.reshape(-1, N) @ w).reshape(x.shape), None
-
-    x, _ = jax.lax.scan(jax.checkpoint(layer), w[batch["tokens"]], jnp.stack([w, w]))
-    return x[jnp.arange(len(x)), batch["tokens"].argmax(1)]
+def halves(params, batch):
+    real, fake = jnp.split(encode(params, batch), 2)
+    return real.mean() - fake.mean()
 
 
-def clip(w, batch):
-    logits = embed_images(w, batch) @ embed_tokens(w, batch).T
-    return optax.softmax_cross_entropy_with_integer_labels(logits, jnp.arange(len(logits)))
+def sinkhorn(params, batch):
+    def normalize(_, shares):
+        shares /= shares.sum(0)
+        return shares / shares.sum(1, keepdims=True)
 
-
-def simclr(w, batch):
-    views = jnp.concatenate([batch["x"][:, 0], batch["x"][:, 1]]) @ w
-    return optax.losses.ntxent(views, jnp.arange(len(views)) % (len(views) // 2))
-
-
-def hardest_negative(w, batch):
-    z = jax.vmap(lambda x: x.sum(0) @ w)(batch["x"])
-    return -(jnp.square(z[:, None] - z[None]).sum(-1) + 100 * jnp.eye(len(z))).min(1)
-
-
-def cox(w, batch):
-    risks = embed_images(w, batch).sum(1)
-    return jax.lax.cumlogsumexp(risks) - risks
-
-
-def time_major_attention(w, batch):
-    x = (batch["x"].swapaxes(0, 1).reshape(-1, N) @ w).reshape(N, -1, N)
-    return jax.nn.logsumexp(jnp.einsum("sbd,tbd->bst", x, x), -1)
-
-
-def recurrent(w, batch):
-    x = batch["x"].swapaxes(0, 1)
-    states = jax.lax.scan(lambda h, x: (jnp.tanh(h @ w + x), h), x[0], x)[1]
-    return jnp.einsum("sbd,tbd->bst", states, states).max(-1).cumsum(1)
-
-
-def balance(w, batch):
-    shares = jax.nn.softmax((batch["x"] @ w).astype(jnp.float32)).reshape(-1, N)
-    load = jax.nn.one_hot(shares.argmax(-1), N).mean(0)
-    return errors(w, batch).mean() + 0.01 * N * (load * shares.mean(0)).sum()
-
-
-def covariance(w, batch):
-    features = (batch["x"][:, 0] @ w).astype(jnp.float32)
-    return errors(w, batch).mean() + 0.04 * jnp.square(jnp.cov(features.T)).mean()
-
-
-def along_time(w, batch):
-    x = batch["x"]
-    return jax.lax.scan(lambda h, x: (jnp.tanh(h @ w + x), h), jnp.zeros_like(x[0]), x)[1]
-
-
-def dropout(w, batch, key):
-    return errors(w, batch | {"x": batch["x"] * jax.random.bernoulli(key, 0.5, batch["x"].shape)})
-
-
-def elbo(w, batch, key):
-    mean = batch["x"] @ w
-    sample = mean + jax.random.normal(key, mean.shape, mean.dtype)
-    return errors(w, batch | {"x": sample}) + 0.5 * jnp.square(mean).sum(-1)
-
-
-def normalize(x):
-    return (x - x.mean(0, keepdims=True)) / (x.std(0, keepdims=True) + 0.1)
+    logits = encode(params, batch)
+    targets = lax.fori_loop(0, 3, normalize, jnp.exp(lax.stop_gradient(logits)))
+    return optax.softmax_cross_entropy(logits, targets).mean()
 
 
 INTERACTING = {
-    "masked mean": masked,
     "CLIP": clip,
-    "SimCLR": simclr,
-    "hardest negative": hardest_negative,
+    "SimCLR": lambda p, b: optax.losses.ntxent(
+        jnp.concatenate([predict(p, b)[:, 0], predict(p, b)[:, 1]]),
+        jnp.tile(jnp.arange(len(b["mask"])), 2),
+    ),
     "Cox": cox,
-    "balance of experts": balance,
-    "covariance": covariance,
     "cut along time": along_time,
-    "normalized advantages": lambda w, batch: (
-        errors(w, batch) * (batch["mask"] - batch["mask"].mean())
-    ),
-    "root of a mean": lambda w, batch: jnp.sqrt(errors(w, batch).mean()),
-    "maximum": lambda w, batch: errors(w, batch).max(),
-    "hardest quarter": lambda w, batch: jax.lax.top_k(errors(w, batch).ravel(), N)[0],
-    "normalized weights": lambda w, batch: errors(w, batch) * (batch["mask"] / batch["mask"].sum()),
+    "two halves": halves,
+    "first example": lambda p, b: errors(p, b)[0].mean(),
+    "neighbors": lambda p, b: masked(p, b | {"labels": jnp.roll(b["labels"], 1, 0)}),
+    "hardest tokens": lambda p, b: lax.top_k(errors(p, b).ravel(), N)[0].mean(),
+    "median": lambda p, b: jnp.median(errors(p, b)),
 }
+
+
+def dropout(key, x):
+    return x * jax.random.bernoulli(key, 0.5, x.shape)
+
+
+def mixup(params, batch, key):
+    order = jax.random.permutation(key, len(batch["mask"]))
+    states = 0.7 * embed(params, batch) + 0.3 * embed(params, batch)[order]
+    return jnp.square(states @ params["head"]).mean()
+
+
+def siamese(params, batch, key):
+    both = jnp.concatenate([batch["tokens"], batch["labels"]])
+    first, second = jnp.split(dropout(key, predict(params, {"tokens": both})), 2)
+    return jnp.square(first - second).mean()
+
+
+def time_major(params, batch, key):
+    x = (embed(params, batch).swapaxes(0, 1).reshape(-1, N) @ params["head"]).reshape(N, -1, N)
+    return jax.nn.logsumexp(jnp.einsum("sbd,tbd->bst", x, x), -1).mean()
+
+
+def cancelling(params, batch, key):
+    pairs = (errors(params, batch)[::2] - errors(params, batch)[1::2]).astype(jnp.float32)
+    return (jnp.tanh(pairs) + 1e4).mean() - (jnp.sin(pairs) + 1e4).mean()
+
+
 SEPARATE = {
-    "dropout": dropout,
-    "ELBO": elbo,
-    "penalty": lambda w, batch: errors(w, batch).mean() + 100 * jnp.square(w).sum(),
-    "fixed weights": lambda w, batch: errors(w, batch) * batch["mask"],
-    "mean in the compute dtype": lambda w, batch: jnp.square(batch["x"] @ w).mean(),
-    "means of columns": lambda w, batch: jnp.square(batch["x"] @ w).mean(0),
-    "difference of large means": lambda w, batch: (
-        (errors(w, batch) + 1e4).mean() - (errors(w.T, batch) + 1e4).mean()
-    ),
-    "squared norm": lambda w, batch: jnp.linalg.norm(batch["x"] @ w) ** 2 / len(batch["x"]),
-    "adjacent pairs": lambda w, batch: jnp.tanh(errors(w, batch)[::2] - errors(w, batch)[1::2]),
-    "batch statistics": lambda w, batch: jnp.tanh(normalize(batch["x"] @ w)) * batch["x"],
-    "statistics under vmap": lambda w, batch: jax.vmap(
-        lambda x: jnp.tanh(x - jax.lax.pmean(x.mean(0, keepdims=True), "batch")), axis_name="batch"
-    )(batch["x"] @ w),
-    "attention": embed_tokens,
-    "time-major attention": time_major_attention,
-    "recurrent": recurrent,
-    "diagonal": lambda w, batch: jnp.diag(embed_images(w, batch) @ batch["x"][:, 0].T),
+    "mixup": mixup,
+    "siamese": siamese,
+    "time-major": time_major,
+    "adjacent pairs": cancelling,
+    "diagonal": lambda p, b, key: jnp.diag(encode(p, b) @ embed(p, b)[:, 0].T).mean(),
+    "a number in every row": lambda p, b, key: errors(p, b).mean() * b["mask"][0, 0],
 }
 
 
 @pytest.mark.parametrize("name", INTERACTING)
-def test_a_loss_whose_examples_interact_gets_one_warning(name, measurements):
-    (message,) = train_mean(INTERACTING[name])
-    assert CHANGED in message
-    assert "with workers=2 and accumulate=2 the batch has 4 parts" in message
-    assert "write jd.execute without workers=2, on global batches, and accumulate=1" in message
-    assert len(measurements) == 1
-
-
-@pytest.mark.parametrize("loss", [masked, balance, covariance])
-def test_half_precision_does_not_hide_an_interaction_from_a_mean_in_float32(loss, measurements):
-    (message,) = train_mean(loss, compute_dtype=jnp.bfloat16)
-    assert CHANGED in message
+def test_a_loss_whose_examples_interact_is_rejected(name):
+    with pytest.raises(jd.Refused, match=COMBINES) as caught:
+        take_step(INTERACTING[name], workers=2, accumulate=2)
+    assert "with workers=2 and accumulate=2 the batch has 4 parts" in str(caught.value)
+    assert "write jd.execute without workers=2, on global batches, and accumulate=1" in str(
+        caught.value
+    )
 
 
 @pytest.mark.parametrize(
-    "dtype", [None, jnp.bfloat16, pytest.param(jnp.float16, marks=pytest.mark.slow)]
+    "options",
+    [
+        {"worker_axis": "data"},
+        {"accumulate": 16},
+        {"accumulate": 2, "compute_dtype": jnp.bfloat16},
+        {"workers": 4, "reproducible": True},
+    ],
+    ids=str,
 )
+def test_a_contrastive_loss_is_rejected_however_its_batch_is_split(options):
+    with pytest.raises(jd.Refused, match=COMBINES):
+        take_step(clip, **options)
+
+
+def test_a_rejection_repeats_and_leaves_the_state_intact():
+    trainer = jd.execute(ALL_REDUCE, cox, mesh=make_mesh(1), accumulate=2)
+    state = trainer.init(PARAMS)
+    for _ in range(2):
+        with pytest.raises(jd.Refused, match=COMBINES):
+            trainer.step(state, BATCH)
+    np.testing.assert_array_equal(trainer.readout(state)["head"], PARAMS["head"])
+
+
+def test_a_contrastive_loss_is_rejected_inside_the_users_jit():
+    trainer = jd.execute(ALL_REDUCE, clip, mesh=make_mesh(1), accumulate=2)
+    with pytest.raises(jd.Refused, match=COMBINES):
+        jax.jit(trainer.step)(trainer.init(PARAMS), BATCH)
+
+
+def test_what_is_certain_is_rejected_from_shapes():
+    for loss_fn, reason in ((INTERACTING["median"], COMBINES), (sinkhorn, "again and again")):
+        trainer = jd.execute(ALL_REDUCE, loss_fn, accumulate=2)
+        with pytest.raises(jd.Refused, match=reason):
+            trainer.check(trainer.abstract_state(PARAMS), BATCH)
+
+
+def test_the_suggested_fixes_end_the_rejection():
+    assert_exact(clip)
+    take_step(clip, accumulate=2, allow="split_batch")
+    take_step(clip, workers=2, algorithm=jd.local_sgd(optax.sgd(0.1), period=4))
+    take_step(along_time, {"tokens": BATCH["tokens"]}, accumulate=2, batch_axes=1)
+
+
+@pytest.mark.parametrize("dtype", [None, pytest.param(jnp.bfloat16, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", SEPARATE)
-def test_a_mean_over_separate_examples_gets_no_warning(name, dtype, measurements):
-    assert train_mean(SEPARATE[name], compute_dtype=dtype) == []
-    assert len(measurements) == 1
+def test_a_mean_over_separate_examples_passes_the_measurement(name, dtype, measurements):
+    take_step(SEPARATE[name], workers=2, accumulate=2, compute_dtype=dtype)
+    assert measurements == [[]]
+
+
+def test_a_transformer_with_a_masked_mean_needs_no_measurement(measurements):
+    def loss_fn(params, batch, key):
+        def layer(x, weights):
+            x += nn.dot_product_attention(*[x[:, :, None]] * 3)[:, :, 0]
+            return dropout(key, jax.nn.gelu(x.reshape(-1, N) @ weights)).reshape(x.shape), None
+
+        x, _ = lax.scan(jax.checkpoint(layer), embed(params, batch), jnp.stack([*params.values()]))
+        losses = optax.softmax_cross_entropy_with_integer_labels(x, batch["labels"])
+        return losses.mean(where=batch["mask"] > 0)
+
+    take_step(loss_fn, workers=2, accumulate=2)
+    assert measurements == []
+
+
+def test_a_layer_of_zeros_does_not_hide_an_interaction():
+    with pytest.raises(jd.Refused, match=COMBINES):
+        take_step(INTERACTING["neighbors"], params=PARAMS | {"head": 0 * PARAMS["head"]}, workers=2)
 
 
 class Encoder(nnx.Module):
     def __init__(self):
-        self.linear = nnx.Linear(N, N, rngs=nnx.Rngs(0))
-        self.norm = nnx.BatchNorm(N, rngs=nnx.Rngs(0))
-        self.dropout = nnx.Dropout(0.3, rngs=nnx.Rngs(1))
+        rngs = nnx.Rngs(0)
+        self.first = nnx.Linear(N, N, rngs=rngs)
+        self.norm = nnx.BatchNorm(N, rngs=rngs)
+        self.last = nnx.Linear(N, N, rngs=rngs)
+        self.dropout = nnx.Dropout(0.3, rngs=rngs)
+        self.queue = nnx.BatchStat(jnp.zeros((16, N)))
 
     def __call__(self, x):
-        return self.dropout(jnp.tanh(self.norm(self.linear(x))))
+        return self.last(self.dropout(jnp.tanh(self.norm(self.first(x)))))
 
 
-class ScannedEncoder(nnx.Module):
-    def __init__(self):
-        self.norms = nnx.vmap(lambda _: nnx.BatchNorm(N, rngs=nnx.Rngs(0)))(jnp.arange(2))
-
-    def __call__(self, x):
-        apply = nnx.scan(
-            lambda x, norm: jnp.tanh(norm(x)), in_axes=(nnx.Carry, 0), out_axes=nnx.Carry
-        )
-        return apply(x, self.norms)
+def train_encoder(loss_fn, **options):
+    trainer = jd.execute(ALL_REDUCE, loss_fn, mesh=make_mesh(), **options)
+    trainer.step(trainer.init(Encoder()), np.asarray(embed(PARAMS, BATCH).sum(1)))
 
 
-@pytest.mark.parametrize("make_model", [Encoder, ScannedEncoder])
-def test_batch_normalization_alone_gets_no_warning(make_model, measurements):
-    def loss_fn(model, batch):
-        return jnp.square(model(batch["x"]) - batch["x"]).mean()
-
-    assert take_step(loss_fn, params=make_model(), workers=2) == []
-    assert measurements[0][0, 0]  # The statistics do change the loss.
+def test_batch_normalization_is_no_interaction_and_hides_none(measurements):
+    train_encoder(lambda model, x: model(x)[jnp.arange(len(x)), x.argmax(1)].mean(), accumulate=2)
+    assert measurements == [[]]
+    with pytest.raises(jd.Refused, match=COMBINES):
+        train_encoder(lambda model, x: jax.nn.logsumexp(model(x) @ x.T, 1).mean(), accumulate=2)
 
 
-def contrast(features, batch):
-    return -jnp.diag(jax.nn.log_softmax(features[:, 0] @ features[:, 1].T)).mean()
+def test_batch_normalization_of_a_single_example_is_rejected():
+    with pytest.raises(jd.Refused, match="16 parts of a single example"):
+        train_encoder(lambda model, x: model(x).mean(), accumulate=16)
 
 
-def mask_features(features, batch):
-    return jnp.square(features).sum(-1).mean(where=batch["mask"] > 0)
+def test_state_that_microbatches_would_average_is_rejected():
+    def loss_fn(model, x):
+        model.queue[...] = lax.dynamic_update_slice(model.queue[...], x, (0, 0))
+        return model(x).mean()
+
+    with pytest.raises(jd.Refused, match="updates the model's state .* optax.MultiSteps"):
+        train_encoder(loss_fn, accumulate=2)
+    train_encoder(loss_fn, worker_axis="data")
 
 
-@pytest.mark.parametrize("loss", [contrast, mask_features])
-def test_batch_normalization_does_not_hide_other_interactions(loss, measurements):
-    (message,) = take_step(lambda model, x: loss(model(x["x"]), x), params=Encoder(), workers=2)
-    assert CHANGED in message
+def test_a_median_among_the_metrics_is_rejected_unless_it_is_declared():
+    def report(declare):
+        return lambda p, b: (masked(p, b), {"typical": declare(jnp.median(errors(p, b)))})
+
+    with pytest.raises(jd.Refused, match=r"aux\['typical'\], .* return jd.metrics.Rows"):
+        take_step(report(lambda x: x), workers=2)
+    take_step(report(jd.metrics.Mean), workers=2)
 
 
-def test_microbatches_of_one_example_are_measured(measurements):
-    (message,) = take_step(masked, GLOBAL_BATCH, accumulate=4 * N)
-    assert "with accumulate=16 the batch has 16 parts" in message
+def test_a_batch_of_graphs_is_not_cut():
+    def loss_fn(params, graph):
+        messages = (graph["nodes"] @ params["head"])[graph["senders"]]
+        return jnp.square(jax.ops.segment_sum(messages, graph["receivers"], 8)).mean()
 
-
-def test_a_layer_of_zeros_does_not_hide_an_interaction(measurements):
-    def weighted(w, batch):
-        losses = optax.softmax_cross_entropy_with_integer_labels(batch["x"] @ w, batch["tokens"])
-        weights = 1.0 + batch["tokens"]
-        return (weights * losses).sum() / weights.sum()
-
-    (message,) = take_step(weighted, params=0 * WEIGHTS, workers=2)
-    assert CHANGED in message
-    assert take_step(lambda w, batch: errors(w, batch).mean(), params=0 * WEIGHTS, workers=2) == []
-
-
-def test_microbatches_that_each_have_one_length_are_compared(measurements):
-    mask = np.ones_like(GLOBAL_BATCH["mask"])
-    mask[2 * N :, 1:] = 0
-    (message,) = take_step(masked, GLOBAL_BATCH | {"mask": mask}, accumulate=2)
-    assert CHANGED in message
-
-
-def test_an_odd_number_of_examples_is_measured(measurements):
-    batch = jax.tree.map(lambda x: x[:, :5], BATCH)
-    assert take_step(lambda w, batch: errors(w, batch).mean(), batch, workers=2) == []
-    assert len(take_step(masked, batch, workers=2)) == 1
-
-
-def test_the_suggested_fixes_end_the_warning(measurements):
-    assert take_step(masked, GLOBAL_BATCH) == []
-
-    weighted = BATCH | {"mask": jd.data.mask_weights(BATCH["mask"])}
-    assert train_mean(SEPARATE["fixed weights"], batch=weighted) == []
-
-    assert "batch_axes=1" in train_mean(along_time)[0]
-    assert train_mean(along_time, batch_axes=1) == []
-
-
-@pytest.mark.parametrize(
-    ("metric", "declare"),
-    [
-        (masked, lambda w, batch: jd.metrics.Mean(masked(w, batch), weight=batch["mask"].sum())),
-        (lambda *x: errors(*x).max(), lambda *x: jd.metrics.Max(errors(*x).max())),
-    ],
-)
-def test_a_metric_that_changes_gets_a_warning_unless_it_is_declared(metric, declare, measurements):
-    def report(metric):
-        def loss_fn(w, batch):
-            loss = errors(w, batch).mean()
-            return loss, {"metric": metric(w, batch), "hits": (batch["tokens"] == 0).mean(), "w": w}
-
-        return loss_fn
-
-    (message,) = take_step(report(metric), workers=2)
-    assert "no mean over separate examples in aux['metric'], but with workers=2" in message
-    assert take_step(report(declare), workers=2) == []
-    assert take_step(report(metric), workers=2, metrics="workers") == []
-
-
-@pytest.mark.parametrize("axis_type", [AxisType.Auto, AxisType.Explicit])
-@pytest.mark.parametrize("options", [{"worker_axis": "data"}, {"accumulate": 2}])
-def test_a_mesh_of_the_user_is_measured(options, axis_type, measurements):
-    mesh = jax.make_mesh((2, 4), ("data", "model"), axis_types=(axis_type,) * 2)
-
-    def square(w, batch):
-        return jnp.square(batch["x"] @ w).mean(-1)
-
-    with jax.set_mesh(mesh):
-        params = jax.device_put(WEIGHTS, NamedSharding(mesh, P(None, "model")))
-        batch = jax.device_put(GLOBAL_BATCH, NamedSharding(mesh, P("data")))
-        (message,) = take_step(lambda w, x: square(w, x).max(), batch, params=params, **options)
-        assert take_step(lambda w, x: square(w, x).mean(), batch, params=params, **options) == []
-    assert CHANGED in message
-
-
-@pytest.mark.parametrize("options", [{"reproducible": True}, {"spread_examples": True}])
-def test_several_steps_in_one_call_are_measured(options, measurements):
-    trainer = jd.execute(ALL_REDUCE, masked, workers=2, **options)
-    with pytest.warns(jd.ResultWarning, match=CHANGED):
-        trainer.steps(trainer.init(WEIGHTS), jax.tree.map(lambda x: np.stack([x, x]), BATCH))
-
-
-def test_local_steps_are_measured_only_for_their_microbatches(measurements):
-    assert take_step(masked, algorithm=LOCAL_SGD, workers=2) == []
-    assert measurements == []
-    (message,) = take_step(masked, algorithm=LOCAL_SGD, workers=2, accumulate=2)
-    assert "with accumulate=2 the batch has 2 parts" in message
-
-
-def test_a_whole_batch_is_not_measured(measurements):
-    assert take_step(masked, GLOBAL_BATCH) == []
-    assert measurements == []
-
-
-def test_a_loss_that_calls_the_host_is_not_called_more_often(measurements):
-    calls = []
-
-    def loss_fn(w, batch):
-        jax.debug.callback(calls.append, batch["x"].sum())
-        return masked(w, batch)
-
-    take_step(loss_fn, GLOBAL_BATCH, accumulate=2, mesh=jax.make_mesh((1,), ("data",)))
-    jax.effects_barrier()
-    assert len(calls) == 4
-
-
-def test_a_batch_of_graphs_is_not_cut(measurements):
-    def loss_fn(w, graph):
-        messages = (graph["nodes"] @ w)[graph["senders"]]
-        return jnp.square(jax.ops.segment_sum(messages, graph["receivers"], 2 * N)).mean()
-
-    senders, receivers = RNG.integers(2 * N, size=(2, 2, 6), dtype=np.int32)
-    graphs = {"nodes": BATCH["x"][:, :, 0], "senders": senders, "receivers": receivers}
-    assert take_step(loss_fn, graphs, workers=2) == []
-
-
-@pytest.mark.optimized
-def test_the_measurement_is_one_program_that_needs_less_memory_than_the_step(monkeypatch):
-    def loss_fn(weights, x):
-        for w in weights:
-            x = jnp.tanh(x @ w)
-        return jnp.square(x).mean()
-
-    programs = []
-    jit = jax.jit
-
-    def record_jit(function, **options):
-        jitted = jit(function, **options)
-        if getattr(function, "__name__", "") != "probe_loss":
-            return jitted
-        return lambda *args: programs.append(jitted.lower(*args).compile()) or jitted(*args)
-
-    trainer = jd.execute(ALL_REDUCE, loss_fn, workers=2, accumulate=2)
-    state = trainer.init([np.eye(64, dtype=np.float32)] * 6)
-    batch = trainer.put_batch(np.ones((2, 1024, 64), np.float32))
-    step = trainer.compiled.lower(state, batch).compile()
-    monkeypatch.setattr(jax, "jit", record_jit)
-    state, _ = trainer.step(state, batch)
-    trainer.step(state, batch[:, :512])
-
-    (measurement,) = programs
-    assert measurement.as_text().count(" dot(") < step.as_text().count(" dot(") / 2
-    memory = measurement.memory_analysis().temp_size_in_bytes
-    assert memory <= step.memory_analysis().temp_size_in_bytes
+    senders, receivers = np.random.default_rng(0).integers(8, size=(2, 2, 6), dtype=np.int32)
+    graphs = {"nodes": BATCH["mask"].reshape(2, 8, N), "senders": senders, "receivers": receivers}
+    trainer = jd.execute(ALL_REDUCE, loss_fn, workers=2)
+    _, metrics = trainer.step(trainer.init(PARAMS), graphs)
+    np.testing.assert_allclose(
+        metrics["loss"], jax.vmap(loss_fn, (None, 0))(PARAMS, graphs).mean(), 1e-6
+    )
 
 
 def test_private_data_are_not_measured(measurements):
-    algorithm = jd.federated(jd.privacy.clipped(optax.sgd(0.1), norm=1.0), local_steps=2)
-    assert take_step(masked, algorithm=algorithm, workers=2, accumulate=2) == []
+    algorithm = jd.federated(jd.privacy.clipped(optax.sgd(0.1), norm=1.0), local_steps=1)
+    take_step(cox, algorithm=algorithm, workers=2, accumulate=2)
     assert measurements == []

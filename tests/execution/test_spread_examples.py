@@ -73,11 +73,9 @@ def test_a_masked_mean_with_batch_statistics_equals_numpy(workers, examples, acc
     assert trainer.mesh.size == 8
 
     expected = START.astype(np.float64)
-    x = batch["x"].astype(np.float64).reshape(workers * accumulate, -1, WIDTH)
-    masks = batch["mask"].reshape(workers * accumulate, -1)
+    x = batch["x"].astype(np.float64).reshape(-1, WIDTH)
     for _ in range(4):
-        gradients = [masked_gradient(expected, *part) for part in zip(x, masks, strict=True)]
-        expected = expected - 0.05 * np.mean(gradients, axis=0)
+        expected = expected - 0.05 * masked_gradient(expected, x, batch["mask"].ravel())
     np.testing.assert_allclose(train(trainer, batch), expected, atol=2e-6)
 
 

@@ -1,4 +1,4 @@
-"""The user's loss is traced once, whatever checks, counts and compiles it."""
+"""The user's loss is traced once for each size of batch, whatever checks, counts and compiles it."""
 
 import jax
 import jax.numpy as jnp
@@ -33,9 +33,8 @@ def counted():
 @pytest.mark.medium
 @pytest.mark.parametrize("workers", [2, 16])
 @pytest.mark.parametrize("options", one_in(4, OPTIONS))
-def test_a_run_and_its_restart_trace_the_loss_once_each(tmp_path, monkeypatch, options, workers):
+def test_a_run_and_its_restart_trace_the_loss_twice_each(tmp_path, monkeypatch, options, workers):
     loss, traces = counted()
-    # A microbatch of one example is traced once more, for two, because its sum looks like its mean.
     stream = jd.data.Stream(X, [*np.arange(16).reshape(workers, -1)], batch_size=4, seed=0)
 
     def train(steps):
@@ -52,13 +51,13 @@ def test_a_run_and_its_restart_trace_the_loss_once_each(tmp_path, monkeypatch, o
         jd.train(experiment, tmp_path, log=lambda line: None)
 
     train(3)  # a call of two steps, and one of a single step
-    assert len(traces) == 1
+    assert len(traces) == 2  # a part, and a larger batch
     monkeypatch.delattr(Trainer, "init")  # the checkpoint would replace that state
     train(4)
-    assert len(traces) == 2
+    assert len(traces) == 4
 
 
-def test_a_microbatch_of_one_example_is_traced_only_once_more():
+def test_a_part_of_one_example_needs_no_third_trace():
     loss, traces = counted()
     trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
     state = trainer.init(jnp.zeros(3))

@@ -1,4 +1,4 @@
-"""The detectors only warn: a step compiles to the same program without their package."""
+"""The detectors only warn or reject: a step compiles to the same program without their package."""
 
 import subprocess
 import sys

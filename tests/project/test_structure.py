@@ -63,7 +63,9 @@ def collectives(path: str, source: str) -> list[str]:
     tree = parse(source)
     ours = {(node.lineno, node.attr) for node in walk(tree) if is_of_worker(node)}
     for line, name in used_names(tree):
-        if (line, name) in ours:
+        # That file binds a model's own map again, with further operands.
+        is_rebound = module_of(path)[1:] == ["jaxprs", "bodies"] and name not in COLLECTIVES
+        if (line, name) in ours or is_rebound:
             continue
         if name in COLLECTIVES and module not in (["worker"], ["communication"]):
             cure = "use jaxdist.worker or jaxdist.communication"

@@ -16,7 +16,13 @@ from jaxdist.adapter.split_model import (
     list_entries,
 )
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.loss_scale import get_loss_scale, with_loss_scale
+from jaxdist.algorithms.features.loss_scale import (
+    get_dtypes,
+    get_loss_scale,
+    round_masters,
+    with_precision,
+    without_precision,
+)
 from jaxdist.algorithms.features.personal import find_part
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import folded, is_key
@@ -77,7 +83,7 @@ def select_trained_arrays(params: Params, state: State) -> Params:
 def with_inner_state(state: State, new: State) -> State:
     """A new state of the algorithm itself, with the untrained arrays and the loss scale of another state."""
     if not isinstance(state.shared, SharedEntries):
-        return with_loss_scale(new, get_loss_scale(state))
+        return with_precision(new, get_loss_scale(state), get_dtypes(state))
     shared = state.shared._replace(algorithm=new.shared)
     return State(new.step, shared, state.local._replace(algorithm=new.local))
 
@@ -85,7 +91,7 @@ def with_inner_state(state: State, new: State) -> State:
 def inner_state(state: State) -> State:
     """The state of the algorithm itself."""
     if not isinstance(state.shared, SharedEntries):
-        return with_loss_scale(state, None)
+        return without_precision(state)
     return State(state.step, state.shared.algorithm, state.local.algorithm)
 
 
@@ -139,8 +145,9 @@ def named_floats(layout: Layout, mutable: PyTree) -> dict[str, jax.Array]:
 
 
 def assemble_model(state: State, trained: Params, mutable: Mapping[int, Any]) -> Params:
-    """The split model with the frozen arrays of a state."""
+    """The split model with the frozen arrays of a state, in the user's dtypes."""
     layout = get_model_layout(state)
+    trained = round_masters(trained, layout, get_dtypes(state))
     if layout is None:
         return trained
     return layout.join(trained, get_frozen_arrays(state), layout.mutable.build(mutable))

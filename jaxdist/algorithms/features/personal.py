@@ -20,7 +20,7 @@ from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, OuterStep, State, apply, local_init
 from jaxdist.algorithms.features import aggregates, lags, skips, sparsity
 from jaxdist.algorithms.features.decays import multiply_decays, read_decay
-from jaxdist.algorithms.features.loss_scale import with_loss_scale
+from jaxdist.algorithms.features.loss_scale import without_precision
 from jaxdist.algorithms.features.wrapping import lift_algorithm
 from jaxdist.algorithms.local_updates.schedule_state import copy_schedules
 from jaxdist.algorithms.optax_tools.skipped_steps import copy_guard_counts, may_skip, unless_skipped
@@ -124,7 +124,7 @@ def with_personal(algorithm: Algorithm, names: Sequence[Selector]) -> Algorithm:
 
 def find_part(state: State) -> WithPersonal | None:
     """The part of a state that has the personal parameters, if there are any."""
-    local = with_loss_scale(state, None).local
+    local = without_precision(state).local
     for part in (local, getattr(local, "algorithm", None)):
         if isinstance(part, WithPersonal):
             return part
@@ -155,7 +155,7 @@ def read_deployed(algorithm: Algorithm, state: State) -> Params:
 
 def with_one_client(state: State, slot: jax.Array) -> State:
     """The state of all workers, in which the pool of each has only its client with this index."""
-    state = with_loss_scale(state, None)
+    state = without_precision(state)
     if not isinstance(state.local, WithPersonal):
         inner = with_one_client(state._replace(local=state.local.algorithm), slot)
         return _with_inner(state, inner)

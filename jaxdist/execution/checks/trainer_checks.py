@@ -9,7 +9,6 @@ import numpy as np
 from jax.sharding import Mesh
 
 from jaxdist.algorithms.base import State
-from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.execution import detectors, program
 from jaxdist.execution.checks import arguments as checks
@@ -24,9 +23,10 @@ from jaxdist.execution.sharding.placement import (
     tree_signature,
 )
 from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
+from jaxdist.execution.whole_batch.planning import trace_split
+from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.processes import equal_values
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.utils.result_warnings import warn
 
 # The result of `tree_signature`: the number of leading axes, the structure, and each leaf's shape and dtype.
 Signature = tuple[Any, ...]
@@ -121,7 +121,7 @@ class TrainerChecks:
         return {*flags, *jax.eval_shape(report, state)}
 
     def check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
-        """Traces the loss of one worker, rejects an invalid one, and warns of likely mistakes in it."""
+        """Traces the loss of one worker, and rejects one that is invalid or would train wrongly."""
         params = self._find_param_shapes(state)
         rows = worker_traces.without_axes(batch, leading + 1)
         reserved = self._reserved_metric_names(state)
@@ -132,31 +132,32 @@ class TrainerChecks:
 
     @property
     def has_measured(self) -> bool:
-        """Whether `measure` has run."""
+        """Whether a sample has passed `measure`."""
         return self._measured is not None
 
     def measure(
         self, sample: Sample, shapes: PyTree, *, is_compared: bool
     ) -> list[detectors.Finding]:
-        """The findings for the first sample that it gets; `shapes` are those of the workers' batches."""
-        if self._measured is None:
-            rows = worker_traces.without_axes(shapes, sample.leading + 1)
-            step = self._trace_step(sample.state, rows)._replace(is_compared=is_compared)
-            if not _is_private(sample.state):
-                step = step._replace(probe=partial(probe_workers, self._spec, self._mesh, sample))
-            self._measured = detectors.find_mistakes(step)
-        return self._measured
+        """The findings for the first sample that has passed; `shapes` are those of the workers' batches."""
+        if self._measured is not None:
+            return self._measured
+        rows = worker_traces.without_axes(shapes, sample.leading + 1)
+        step = self._trace_step(sample.state, rows)._replace(is_compared=is_compared)
+        step = step._replace(is_first_step=not _is_private(sample.state))
+        if not is_tracing():
+            step = step._replace(probe=partial(probe_workers, self._spec, self._mesh, sample))
+        findings = list(detectors.find_split_effects(step))
+        if step.probe and not any(finding.refusal for finding in findings):
+            self._measured = findings
+        return findings
 
     def show(self, findings: list[detectors.Finding]) -> None:
-        """Raises the first refusal, and warns of the other findings that were not shown before."""
+        """Raises the first refusal, and warns once of each cost."""
         for finding in findings:
             if finding.refusal:
                 refuse_unless_allowed(finding.refusal, finding.warning, self._spec.execution.allow)
-            elif not finding.affects_result:
+            else:
                 self.warn_once(finding.warning)
-            elif finding.warning and finding.warning not in self._shown_warnings:
-                warn(finding.warning)
-                self._shown_warnings.add(finding.warning)
 
     def _find_param_shapes(self, state: State) -> Params:
         return worker_traces.without_axes(jax.eval_shape(self._programs.evaluated_at, state), 1)
@@ -164,6 +165,7 @@ class TrainerChecks:
     def _trace_step(self, state: State, rows: PyTree) -> detectors.TracedStep:
         params = self._find_param_shapes(state)
         weights, inputs = loss_arguments(params, microbatch_shapes(self._spec, rows))
+        over_workers = program.make_worker_map(self._spec, self._mesh)
         return detectors.TracedStep(
             spec=self._spec,
             trace=worker_traces.loss_trace(self._spec, self._mesh, params, rows),
@@ -171,20 +173,10 @@ class TrainerChecks:
             inputs=inputs,
             rows=rows,
             try_trace=lambda spec, batch: worker_traces.try_trace(spec, self._mesh, params, batch),
-            shares_model=cache(lambda: self._shares_model(state)),
+            arguments=worker_traces.make_arguments(self._spec, params, rows),
+            enter_mesh=partial(self._spec.axes.enter_mesh, self._mesh),
+            find_split=cache(lambda: trace_split(self._spec, over_workers, state)),
         )
-
-    def _shares_model(self, state: State) -> bool:
-        """Asks inside the map over workers, where alone the functions of an algorithm can be called."""
-        answers = []
-
-        def ask(state: State) -> jax.Array:
-            answers.append(shares_model(self._spec.algorithm, state))
-            return state.step
-
-        over_workers = program.make_worker_map(self._spec, self._mesh)
-        jax.eval_shape(over_workers(ask, (program.STATE_AXES,), None), state)
-        return answers[0]
 
 
 def _is_private(state: State) -> bool:

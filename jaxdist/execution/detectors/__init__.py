@@ -4,16 +4,15 @@
 is in doubt stays silent.
 """
 
-from jaxdist.execution.detectors.averaged_state import find_averaged_state
 from jaxdist.execution.detectors.batch_stats import find_dropped_statistics
 from jaxdist.execution.detectors.findings import Finding as Finding
 from jaxdist.execution.detectors.findings import TracedStep as TracedStep
-from jaxdist.execution.detectors.half_precision import find_overflowing_sum, find_rounded_decay
 from jaxdist.execution.detectors.lost_updates import find_lost_updates
 from jaxdist.execution.detectors.lost_updates import watch_loss as watch_loss
 from jaxdist.execution.detectors.mesh_use import find_idle_axes, find_sum_within_worker
 from jaxdist.execution.detectors.random_keys import find_repeated_numbers
-from jaxdist.execution.detectors.split_batches import find_split_effects
+from jaxdist.execution.detectors.rounded_decay import find_rounded_decay
+from jaxdist.execution.detectors.split_batches import find_split_effects as find_split_effects
 
 DETECTORS = (
     find_lost_updates,
@@ -22,12 +21,10 @@ DETECTORS = (
     find_sum_within_worker,
     find_idle_axes,
     find_rounded_decay,
-    find_overflowing_sum,
-    find_averaged_state,
     find_split_effects,
 )
 
 
 def find_mistakes(step: TracedStep) -> list[Finding]:
-    """Runs all detectors. They read only traces, unless the step has a probe."""
+    """Runs all detectors, which read only traces."""
     return [finding for detect in DETECTORS for finding in detect(step)]

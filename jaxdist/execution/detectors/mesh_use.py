@@ -126,5 +126,4 @@ def find_idle_axes(step: TracedStep) -> Iterator[Finding]:
             f"neither the parameters nor the batch are split along the mesh axes {idle}, whose devices all "
             f"compute the same; place the examples with P({(*layout.example_axes, *idle)}), or pass the "
             "batch from the host",
-            affects_result=False,
         )

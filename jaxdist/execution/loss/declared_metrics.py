@@ -1,7 +1,7 @@
 """Merges the metrics that a loss has declared with `jd.metrics`, alike for microbatches and workers."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import jax
@@ -12,7 +12,20 @@ from jaxdist.execution.metrics import Max, Mean, Rows, Sum
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.precision import upcast
 
-Declared = Sum | Max | Mean | Rows
+# The path in aux and the axis of the examples of each array that has a row for each; see `FoundRows`.
+RowAxes = tuple[tuple[tuple[Any, ...], int | None], ...]
+
+
+@jax.tree_util.register_dataclass
+@dataclass(frozen=True)
+class FoundRows:
+    """An array in aux that has a row for each example, and that the loss has not declared."""
+
+    value: Any
+    axis: int = field(metadata={"static": True})
+
+
+Declared = Sum | Max | Mean | Rows | FoundRows
 
 
 @jax.tree_util.register_static
@@ -59,10 +72,23 @@ def unwrap(tree: PyTree) -> PyTree:
     return fill(others, [metric.value for metric in declared])
 
 
+def declare_rows(aux: PyTree, rows: RowAxes) -> PyTree:
+    """Wraps the arrays that have rows. One without an axis is the squeezed row of a single example."""
+    axes = dict(rows)
+
+    def declare(path: tuple[Any, ...], x: Any) -> Any:
+        if path not in axes:
+            return x
+        axis = axes[path]
+        return FoundRows(x[None], 0) if axis is None else FoundRows(x, axis)
+
+    return jax.tree.map_with_path(declare, aux) if rows else aux
+
+
 def drop_rows(tree: PyTree) -> PyTree:
     """Replaces the values of `Rows` in a tree by None."""
     others, declared = split(tree)
-    without_rows = [None if isinstance(metric, Rows) else metric for metric in declared]
+    without_rows = [None if isinstance(metric, Rows | FoundRows) else metric for metric in declared]
     return fill(others, without_rows)
 
 
@@ -94,6 +120,7 @@ def _prepare_metric(metric: Declared, default_weight: int) -> Declared:
     elif value.dtype.itemsize < 4:
         value = value.astype(jnp.int32)
     if not isinstance(metric, Mean):
+        assert not isinstance(metric, FoundRows), "only a traced loss has these"
         return type(metric)(value)
 
     weight = jnp.asarray(default_weight if metric.weight is None else metric.weight, value.dtype)
@@ -118,6 +145,10 @@ def merge(metric: Declared, axis: int = 0, *, where: Any = True, numpy: Any = jn
     2.0
     """
     value = metric.value
+    if isinstance(metric, FoundRows):
+        by_row = Rows(numpy.moveaxis(value, axis + 1 + metric.axis, axis + 1))
+        joined = merge(by_row, axis, numpy=numpy).value
+        return FoundRows(numpy.moveaxis(joined, axis, axis + metric.axis), metric.axis)
     if isinstance(metric, Rows):
         parts, rows, *row_shape = value.shape[axis:]
         return Rows(value.reshape(*value.shape[:axis], parts * rows, *row_shape))

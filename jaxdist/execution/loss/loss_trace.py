@@ -102,7 +102,7 @@ def check_loss(
     if is_declared(result[0]):
         raise Refused(
             f"{name} returned the loss as jd.metrics.{type(result[0]).__name__}, which is only for metrics: "
-            "expected one number; for an exact masked mean, take weights from jd.data.mask_weights"
+            "expected one number; return the masked mean itself, which is exact for any split of the batch"
         )
 
     loss, aux = result

@@ -12,6 +12,7 @@ from jaxdist.adapter.selectors import Selector
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 
+INITIAL_SCALE = 2.0**15
 LARGEST_SCALE = 2.0**24
 
 
@@ -19,7 +20,7 @@ class MixedPrecision(NamedTuple):
     """A value for `compute_dtype` that leaves some arrays in their dtype, or sets the loss scale of float16.
 
     Attributes:
-      dtype: the dtype of the other parameters, and of the examples, inside the loss.
+      dtype: the dtype of the other parameters, and of the examples, inside the loss. None casts nothing.
       keep: the arrays of the model that are not cast, such as a noise schedule; see `frozen` of `jd.execute`.
       keep_batch: the entries of the batch that are not cast, such as the targets of a regression: a name, a
         position in a tuple, a path such as `"labels/year"`, or a list of these. A built-in task also keeps
@@ -37,7 +38,7 @@ class MixedPrecision(NamedTuple):
     dtype: Any
     keep: Selector = ()
     keep_batch: str | int | Sequence[str | int] | None = None
-    loss_scale: float | None = 2.0**15
+    loss_scale: float | None = INITIAL_SCALE
 
 
 def resolve_precision(compute_dtype: Any, loss_fn: Any = None) -> MixedPrecision:
@@ -56,16 +57,21 @@ def resolve_precision(compute_dtype: Any, loss_fn: Any = None) -> MixedPrecision
         names = dict.fromkeys((*names, *targets))
     precision = precision._replace(keep_batch=tuple(names))
 
-    scale = precision.loss_scale
+    if jnp.dtype(precision.dtype) != jnp.float16:
+        return precision._replace(loss_scale=None)
+    return precision
+
+
+def get_initial_scale(compute_dtype: Any) -> float | None:
+    """The value at which a loss scale begins, if the loss turns out to need one."""
+    scale = compute_dtype.loss_scale if isinstance(compute_dtype, MixedPrecision) else INITIAL_SCALE
     is_number = isinstance(scale, Real) and not isinstance(scale, bool)
     if scale is not None and not (is_number and 1 <= scale <= LARGEST_SCALE):
         raise Refused(
             f"loss_scale={scale!r}: expected the initial scale, from 1 to 2**24, or None for no scaling; "
             "write loss_scale=2**15"
         )
-    if jnp.dtype(precision.dtype) != jnp.float16:
-        return precision._replace(loss_scale=None)
-    return precision
+    return scale
 
 
 def mark_kept_entries(names: Any, batch: PyTree) -> list[bool]:

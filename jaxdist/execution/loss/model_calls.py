@@ -10,12 +10,15 @@ import jax.numpy as jnp
 from jaxdist.adapter import annotations, manual_axes, selectors
 from jaxdist.adapter.split_model import Layout, SplitModel, merge, to_evaluate
 from jaxdist.adapter.structure import flatten
+from jaxdist.algorithms.features.loss_scale import round_masters
 from jaxdist.algorithms.features.partition import fold_in_all
 from jaxdist.execution.loss import state_updates
 from jaxdist.execution.loss.signatures import call_loss
 from jaxdist.execution.sharding.axis_types import call_in_mesh, with_explicit_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.jaxprs.traversal import call_traced
+from jaxdist.jaxprs import JaxprEqn
+from jaxdist.jaxprs.table import get_primitive_name
+from jaxdist.jaxprs.traversal import call_traced, list_nested_jaxprs
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.utils.keys import is_key
@@ -45,6 +48,8 @@ class Inputs(NamedTuple):
       layout: how to merge all arrays into the model; None if the trained arrays are the model.
       step: the number of steps taken so far; None if the loss does not ask for it.
       loss_scale: the factor of the backward pass, which the loss itself does not get; None means 1.
+      parts: what it knows of a whole batch that is split (`whole_batch/plan.py`); None if it needs nothing.
+      dtypes: those in which it gets master weights, as `Dtypes`; None if there are none.
     """
 
     batch: PyTree
@@ -52,6 +57,8 @@ class Inputs(NamedTuple):
     layout: Layout | None = None
     step: Any = None
     loss_scale: Any = None
+    parts: Any = None
+    dtypes: Any = None
 
 
 def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
@@ -63,7 +70,7 @@ def loss_arguments(params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
 
 
 def cast_weights(
-    cast: Callable[[Any], Any],
+    cast: Callable[[Any], Any] | None,
     weights: Weights,
     inputs: Inputs,
     keep: tuple[Any, ...],
@@ -71,9 +78,17 @@ def cast_weights(
 ) -> tuple[Weights, Inputs]:
     """Casts the weights, except those of the selectors `keep`, and what the model's library calls state.
 
-    `teachers` are the indices of the mutable arrays that are weights too.
+    `teachers` are the indices of the mutable arrays that are weights too. Master weights that are not cast
+    get the user's dtype.
     """
     layout = inputs.layout
+    masters = weights
+    if inputs.dtypes is not None:
+        weights = weights._replace(trained=round_masters(weights.trained, layout, inputs.dtypes))
+        inputs = inputs._replace(dtypes=None)
+    if cast is None:
+        return weights, inputs
+
     exempt_ids = set()
     if layout is not None:
         frozen = layout.frozen.arrays(weights.frozen)
@@ -86,7 +101,11 @@ def cast_weights(
         arrays = layout.mutable.arrays(inputs.mutable)
         arrays |= {i: cast(arrays[i]) for i in teachers if id(arrays[i]) not in exempt_ids}
         inputs = inputs._replace(mutable=layout.mutable.build(arrays))
-    return jax.tree.map(lambda x: x if id(x) in exempt_ids else cast(x), weights), inputs
+
+    def cast_weight(x: jax.Array, master: jax.Array) -> jax.Array:
+        return x if id(x) in exempt_ids else cast(master)
+
+    return jax.tree.map(cast_weight, weights, masters), inputs
 
 
 def with_exact_teachers(aux: dict[str, Any], stored: Inputs, cast: Inputs) -> dict[str, Any]:
@@ -195,6 +214,12 @@ def with_derivative(value: Callable[..., Any], value_and_grad: Callable[..., Any
     loss = jax.custom_vjp(value)
     loss.defvjp(value_and_grad, backward)
     return loss
+
+
+def is_own_derivative(equation: JaxprEqn) -> bool:
+    """Whether an equation is the `jax.custom_vjp` of `_in_context`, whose derivative is that of its body."""
+    is_custom = get_primitive_name(equation) == "custom_vjp_call"
+    return is_custom and list_nested_jaxprs(equation)[0].jaxpr.debug_info.func_filename == __file__
 
 
 def _in_context(loss: Callable[..., Any], wrap: Callable[..., Any]) -> Callable[..., Any]:

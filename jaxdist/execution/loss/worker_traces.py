@@ -41,6 +41,12 @@ def loss_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> Loss
             raise
 
 
+def trace_before_state(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree) -> None:
+    """Traces the loss for a batch of all workers, so that a state has the loss scale that it needs."""
+    with contextlib.suppress(Exception):  # The checks of the step say what is wrong.
+        loss_trace(spec, mesh, params, without_axes(batch, 1))
+
+
 def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> ClosedJaxpr:
     """The jaxpr of one worker's gradient; the arguments are those of `loss_trace`."""
     loss_trace(spec, mesh, params, rows)
@@ -49,7 +55,7 @@ def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> 
         return spec.loss.unmapped_gradient(weights, inputs, keys.key(0))
 
     with spec.axes.enter_mesh(mesh):
-        arguments = _on_mesh(jax.sharding.get_abstract_mesh(), _make_arguments(spec, params, rows))
+        arguments = _on_mesh(jax.sharding.get_abstract_mesh(), make_arguments(spec, params, rows))
         return jax.make_jaxpr(gradient)(*arguments)
 
 
@@ -115,7 +121,8 @@ def try_trace(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree) -> Loss
         return None
 
 
-def _make_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
+def make_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
+    """The shapes of the arguments of the loss, before any cast."""
     weights, inputs = loss_arguments(params, batch)
     if spec.traced.takes_step:
         inputs = inputs._replace(step=jax.ShapeDtypeStruct((), "int32"))
@@ -123,8 +130,13 @@ def _make_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weig
 
 
 def _cast_arguments(spec: StepSpec, params: Params, batch: PyTree) -> tuple[Weights, Inputs]:
-    arguments = _make_arguments(spec, params, batch)
-    if spec.execution.compute_dtype is not None:
+    return cast_shapes(spec, *make_arguments(spec, params, batch))
+
+
+def cast_shapes(spec: StepSpec, weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
+    """The shapes with which the loss is traced for these arguments, under the current mesh."""
+    arguments = weights, inputs
+    if spec.execution.compute_dtype is not None or inputs.dtypes is not None:
         arguments = jax.eval_shape(spec.loss.cast, *arguments)
     return _on_mesh(jax.sharding.get_abstract_mesh(), arguments)
 

@@ -105,7 +105,7 @@ def load_pretrained(
         `jd.models.gpt_sharding`: each device then reads only its part of the weights. None means NumPy
         arrays.
       dtype: that of the parameters, whatever the files have. `"bfloat16"` halves the memory of weights that
-        stay frozen; it would round the small updates of trained ones away.
+        stay frozen; trained ones get master weights in float32.
       adapter: the name or folder of a LoRA adapter in PEFT's format, which is not merged, so that it can be
         trained further. The parameters are then those of `jd.models.lora`, and the tokenizer is the
         adapter's if it has one. It may be `name` itself. A warning says if it names another base model.

@@ -19,6 +19,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.loss.signatures import check_loss_signature
+from jaxdist.execution.loss.worker_traces import trace_before_state
 from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.sharding.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
@@ -119,6 +120,7 @@ def check_start(
         make = sharded_init.build_or_trace_params if needs_values else sharded_init.without_values
         initial = make(partial(task.init, jax.random.key(seed)), task.untrained, axes)
         params = param_shapes(initial, task.untrained)
+        trace_before_state(trainer.spec, trainer.inner_mesh, params, batch)
         held = len(trainer.local_workers)
         traced = check_first_batches(
             task.evaluations, params, workers=trainer.workers, held=held, axes=axes

@@ -47,6 +47,7 @@ FIELD_CLASSES = {
     "execution.spread_examples": Kind.EXECUTION,
     "execution.compiler_options": Kind.EXECUTION,
     "execution.allow": Kind.EXECUTION,
+    "execution.master_weights": Kind.RESULT,
     "joint": Kind.AGREEMENT,
     "joint.folder": Kind.EXECUTION,
     "joint.site": Kind.AGREEMENT,

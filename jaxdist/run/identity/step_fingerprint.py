@@ -24,6 +24,8 @@ from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
+from jaxdist.execution.whole_batch.plan import Split
+from jaxdist.execution.whole_batch.planning import plan_loss, trace_split
 from jaxdist.jaxprs import ClosedJaxpr, digests
 from jaxdist.jaxprs.questions import Answer, draws_numbers, has_custom_derivative
 from jaxdist.jaxprs.table import get_primitive_name
@@ -96,15 +98,22 @@ def _digest_step(
     fields: Fingerprint = {}
     trace = partial(_trace_with_stand_in, checked=checked, compares_keys=compares_keys, devices=1)
     try:
-        step, state_fields = trace(loss.result)
+        step, split, state_fields = trace(loss.result)
     except Exception:  # Some operations cannot be mapped over the workers of a device.
         trace = partial(trace, devices=trainer.workers)
-        step, state_fields = trace(loss.result)
+        step, split, state_fields = trace(loss.result)
         fields["versions"] = {**digests.collect_versions(), "devices": jax.device_count()}
 
     operations: set[str] = set()
     loss_digests = [digests.digest_program(x, constants, operations) for x in loss_programs]
     step_digest = digests.digest_program(step, constants, operations)
+
+    # The traces do not show whether the parts of a batch compute another loss than the mean of theirs.
+    with spec.axes.enter_mesh(mesh):
+        arguments = worker_traces.make_arguments(spec, checked.params, worker_batch)
+        plan = plan_loss(spec, split, *arguments).plan
+    marks = ["whole batch"] if plan is not None and plan.changes_training else []
+    loss_digests += marks
 
     training_digests = [*loss_digests, step_digest]
     plain_result, metric_positions = _split_off_metrics(loss.result)
@@ -112,8 +121,8 @@ def _digest_step(
         training_digests = [
             digests.digest_program(x, left_out=metric_positions) for x in loss_programs
         ]
-        plain_step, _ = trace(plain_result, only_step=True)
-        training_digests.append(digests.digest_program(plain_step))
+        plain_step, _, _ = trace(plain_result, only_step=True)
+        training_digests += [*marks, digests.digest_program(plain_step)]
 
     return {
         **fields,
@@ -121,7 +130,7 @@ def _digest_step(
         "step_without_metrics": digests.digest_texts(training_digests),
         "step": digests.digest_texts([*loss_digests, step_digest]),
         # Activation checkpointing changes the jaxpr of a gradient, but not the digest of the loss.
-        "forward": digests.digest_texts([loss_digests[0], step_digest]),
+        "forward": digests.digest_texts([loss_digests[0], *marks, step_digest]),
         "operations": sorted(operations),
         "is_random": draws_numbers(loss.program),
         "remat": _describe_remat(loss.program),
@@ -171,11 +180,12 @@ def _describe_remat(loss: ClosedJaxpr) -> str:
 
 def _trace_with_stand_in(
     result: PyTree, checked: Checked, *, devices: int, compares_keys: bool, only_step: bool = False
-) -> tuple[ClosedJaxpr, Fingerprint]:
+) -> tuple[ClosedJaxpr, Split, Fingerprint]:
     """Traces the step with a dummy loss whose outputs have the shapes of `result`.
 
     Returns:
-      The step, and unless `only_step` the parts of the fingerprint for the readout and the initial state.
+      The step, how it splits its batch, and unless `only_step` the parts of the fingerprint for the readout
+      and the initial state.
     """
 
     def stand_in(*arguments: PyTree) -> PyTree:
@@ -202,8 +212,9 @@ def _trace_with_stand_in(
         params = worker_traces.without_axes(checked.params, 0)
         state = program.abstract_state(spec, mesh, params, ())
         step = programs.step.trace(state, worker_traces.without_axes(checked.batch, 0))
+        split = trace_split(spec, program.make_worker_map(spec, mesh), state)
         if only_step:
-            return step.jaxpr, {}
+            return step.jaxpr, split, {}
 
         def read_models(state: PyTree) -> PyTree:
             return programs.readout(state), programs.evaluated_at(state)
@@ -215,8 +226,12 @@ def _trace_with_stand_in(
         # Only process 0 makes a fingerprint, so it can compute only on a device of its own.
         own_mesh = state_sharding.default_mesh(spec.workers, jax.local_devices()[:1])
         init = partial(program.build(spec, own_mesh).start, ())
-        return step.jaxpr, {
-            "readout": digests.digest_program(jax.make_jaxpr(read_models)(state)),
-            "initial_state": digests.digest_program(jax.make_jaxpr(init_leaves)(params)),
-            "hyperparameters": compute_initial_values(init, params, state),
-        }
+        return (
+            step.jaxpr,
+            split,
+            {
+                "readout": digests.digest_program(jax.make_jaxpr(read_models)(state)),
+                "initial_state": digests.digest_program(jax.make_jaxpr(init_leaves)(params)),
+                "hyperparameters": compute_initial_values(init, params, state),
+            },
+        )

@@ -5,9 +5,6 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Any
 
-import jax
-import jax.numpy as jnp
-
 from jaxdist.adapter.split_model import list_entries
 from jaxdist.adapter.structure import Role
 from jaxdist.execution.loss import batch_axes
@@ -89,11 +86,6 @@ def warn_of_settings(run: PreparedRun) -> None:
 def _list_warnings(run: PreparedRun) -> Iterator[str]:
     yield _describe_slow_average(run)
     yield _describe_late_metric(run)
-    if any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(run.params)):
-        yield (
-            "the trained weights are bfloat16, which rounds away every update below about 0.3 % of "
-            "a weight; keep them in float32, and write jd.Execution(compute_dtype=jnp.bfloat16)"
-        )
 
 
 def _describe_late_metric(run: PreparedRun) -> str:

@@ -11,7 +11,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.errors import NotFinite
 from jaxdist.execution.loss import declared_metrics
-from jaxdist.execution.loss.mixed_precision import resolve_precision
 from jaxdist.execution.loss_scaling import OVERFLOW_FIXES
 from jaxdist.execution.private_gradient import SAMPLE_SIZE
 from jaxdist.execution.trainer import Trainer
@@ -106,7 +105,7 @@ def step_records(
 
 
 def _suggest_fixes(trainer: Trainer) -> str:
-    if resolve_precision(trainer.spec.execution.compute_dtype).loss_scale is None:
+    if trainer.spec.initial_scale is None:
         return FIXES
     return f"no loss scale has helped: check the data and the learning rate; {OVERFLOW_FIXES}"
 

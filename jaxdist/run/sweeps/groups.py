@@ -10,6 +10,7 @@ import jax
 from jaxdist.adapter.abstract import build_model
 from jaxdist.execution import program
 from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.loss.worker_traces import trace_before_state
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.config.config_file import Config
@@ -160,10 +161,10 @@ def _traced(experiment: Experiment) -> tuple[Trainer, hoisted_constants.Traced]:
     mesh = state_sharding.default_mesh(experiment.workers, jax.devices()[:1])
     trainer = trainer_of(experiment, mesh=mesh)
     params = checks.as_params(build_model(initializer(experiment)))
+    batch = experiment.task.stream.batch(0)
+    trace_before_state(trainer.spec, mesh, params, batch)
     state = jax.eval_shape(partial(trainer.programs.start, ()), params)
-    return trainer, hoisted_constants.trace(
-        trainer.compiled, state, experiment.task.stream.batch(0)
-    )
+    return trainer, hoisted_constants.trace(trainer.compiled, state, batch)
 
 
 def _compiled(members: Sequence[Member]) -> tuple[Compiled, ...]:

@@ -37,6 +37,7 @@ class SiteWorkers:
     untrained: Untrained
     first: int
     seed: int = 0
+    initial_scale: float | None = None
 
     @classmethod
     def from_trainer(cls, trainer: Trainer) -> Self:
@@ -51,6 +52,7 @@ class SiteWorkers:
             spec.untrained,
             spec.first,
             spec.seed,
+            spec.initial_scale,
         )
 
     @property

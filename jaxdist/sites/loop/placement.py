@@ -43,11 +43,12 @@ def make_single_worker(
         # As in `jd.execute`: the collectives of CPU processes need equal source locations.
         jax.config.update("jax_traceback_in_locations_limit", 0)
 
+    specs = _translate_specs(flat, params, loop_mesh, axis_names)
     workers = SiteWorkers(
         compose(algorithm, untrained),
         mesh,
         workers=1,
-        execution=Execution(sharding=_translate_specs(flat, params, loop_mesh, axis_names)),
+        execution=Execution(sharding=specs, master_weights=False),  # The loop has the weights.
         axes=WorkerAxes.of_mesh(mesh),
         untrained=untrained,
         first=site,

@@ -27,7 +27,6 @@ import jaxdist as jd
 
 # Since release 0.5.0 a checkpoint tells that its run is unfinished, which these runs are.
 pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
-pytestmark += [pytest.mark.filterwarnings("ignore:the trained weights are bfloat16")]
 pytestmark += [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
 
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}

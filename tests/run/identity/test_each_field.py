@@ -68,6 +68,7 @@ HARMLESS = {
     "execution.spread_examples": True,
     "execution.compiler_options": {"xla_embed_ir_in_executable": True},
     "execution.allow": "split_batch",
+    "execution.master_weights": False,
     "joint.folder": "moved",
     "joint.deadline_seconds": 0.2,
     "joint.min_sites": None,

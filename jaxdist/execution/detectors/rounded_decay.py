@@ -1,6 +1,6 @@
-"""Finds the constants and the sums of a loss that `compute_dtype` spoils."""
+"""Finds running statistics whose decay `compute_dtype` rounds to 1."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import jax
@@ -14,13 +14,10 @@ from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import UPDATED
 from jaxdist.jaxprs import Literal
 from jaxdist.jaxprs.table import get_primitive_name
-from jaxdist.jaxprs.traversal import interpret, list_bodies, propagate
+from jaxdist.jaxprs.traversal import interpret, list_bodies
 
 # What is known of a value: it is the constant 1, or it is computed from 1 - 1 in full or in half precision.
 _OTHER, _ONE, _EXACT, _SPOILED = range(4)
-LARGEST_FLOAT16 = 65504
-# What a value is computed from. An operation passes on the largest of these.
-_DATA, _LONG_SUM, _WEIGHTS, _OVERFLOW = range(4)
 
 
 def find_rounded_decay(step: TracedStep) -> Iterator[Finding]:
@@ -39,7 +36,8 @@ def find_rounded_decay(step: TracedStep) -> Iterator[Finding]:
         yield Finding(
             f"the update of {paths[0]!r} uses a decay that is rounded to 1 in the half precision of "
             "compute_dtype, so these statistics never move or become NaN; give the layer float32 inputs, "
-            "as in hk.BatchNorm(...)(x.astype(jnp.float32), is_training)"
+            "as in hk.BatchNorm(...)(x.astype(jnp.float32), is_training)",
+            refusal="model_state",
         )
 
 
@@ -73,33 +71,3 @@ def _classify_results(equation: Any, operands: list[int]) -> list[int]:
     if name == "convert_element_type" and isinstance(equation.invars[0], Literal):
         return [_classify_constant(equation.invars[0].val, equation.outvars[0].aval)]
     return [_OTHER] * len(equation.outvars)
-
-
-def find_overflowing_sum(step: TracedStep) -> Iterator[Finding]:
-    """Finds a sum, such as that of a mask, with more terms than float16 can count. Dividing by it gives 0."""
-    trace = step.trace
-    has_float16 = any(x.dtype == jnp.float16 for x in trace.program.in_avals)
-    if step.spec.execution.compute_dtype is None or not has_float16:
-        return
-    arguments = [_WEIGHTS] * len(jax.tree.leaves(step.weights))
-    arguments += [_DATA] * (len(trace.program.in_avals) - len(arguments))
-    if _OVERFLOW in propagate(trace.program, arguments, _classify_sum, empty=_DATA, join=max):
-        yield Finding(
-            f"{trace.name} adds up more than {LARGEST_FLOAT16:,} numbers of its batch, such as a mask, and "
-            "has the sum in float16, where it may be infinite; cast the mask and the losses with "
-            "astype(jnp.float32) before you sum them"
-        )
-
-
-def _classify_sum(equation: Any, operands: Sequence[int]) -> int:
-    """`jnp.sum` adds in 32 bits and then casts its result, while `jnp.mean` divides before the cast."""
-    kind = max(operands, default=_DATA)
-    name = get_primitive_name(equation)
-    if kind == _DATA and name == "reduce_sum":
-        terms = equation.invars[0].aval.size // max(equation.outvars[0].aval.size, 1)
-        return _LONG_SUM if terms > LARGEST_FLOAT16 else _DATA
-    if kind != _LONG_SUM:
-        return kind
-    if name == "convert_element_type" and equation.outvars[0].aval.dtype == jnp.float16:
-        return _OVERFLOW
-    return _LONG_SUM if name in ("convert_element_type", "add", "max") else _DATA

@@ -1,0 +1,179 @@
+"""Cuts a loss into what a part computes from its examples, and the tail that is computed from totals."""
+
+import math
+from collections.abc import Collection, Sequence
+from functools import cache
+from itertools import compress
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from jax import lax
+
+from jaxdist.execution.loss.model_calls import is_own_derivative
+from jaxdist.execution.whole_batch.events import Feedback, Total
+from jaxdist.execution.whole_batch.fused import call_fused
+from jaxdist.execution.whole_batch.outline import Outline
+from jaxdist.jaxprs import Atom, ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs.bodies import can_replace_bodies
+from jaxdist.jaxprs.editing import Cut, list_types, make_slicer, remove_dead_code, remove_prints
+from jaxdist.jaxprs.taps import Tap, Tapped, get_tapped_shape, get_tapped_type, run_tapped
+from jaxdist.jaxprs.widening import Value, round_to, run_wide
+from jaxdist.worker.precision import upcast
+
+# Arrays by the bit of their event, or by the index of a result.
+Arrays = dict[int, jax.Array]
+
+
+class Programs:
+    """The two halves of a loss. Their methods take the leaves of the arguments of one part's loss.
+
+    Args:
+      outline: that of the loss.
+      part: its jaxpr for one part.
+      whole: that for the whole batch; None if the batch has the size of a part.
+
+    Attributes:
+      totals: the sums and extremes that the tail reads, by their bits.
+      feedback: what the tail gives back to the parts, by its bit.
+    """
+
+    def __init__(self, outline: Outline, part: ClosedJaxpr, whole: ClosedJaxpr | None) -> None:
+        self.totals = outline.events.select(Total, outline.active)
+        self.feedback = outline.feedback
+        self._from_totals = [*outline.from_totals]
+        self._averaged = [i for i in range(len(outline.results)) if i not in self._from_totals]
+        self._part_trace = part
+        self._whole_trace = part if whole is None else whole
+        self._fed_shapes = {bit: get_tapped_shape(part, x.part) for bit, x in self.feedback.items()}
+
+        program = self._trace_part()
+        # A part's own mean may be 0 / 0, and a scan would multiply that with a cotangent of zeros.
+        live, is_read = remove_dead_code(program)
+        self._part = Cut(live, [*compress(range(len(is_read)), is_read)])
+        self._cut_part = cache(make_slicer(remove_prints(program)))
+        self._cut_tail = cache(make_slicer(remove_prints(self._trace_tail())))
+
+    def run_part(
+        self, arguments: Sequence[Any], fed: Arrays, *, prints: bool = True
+    ) -> tuple[Arrays, Arrays]:
+        """The results that the parts average, and this part's own value of each total."""
+        count = len(self._averaged)
+        cut = self._part if prints else self._cut_part(range(count + len(self.totals)))
+        arrays = self._run_cut(cut, arguments, fed)
+        results = dict(zip(self._averaged, arrays[:count], strict=True))
+        return results, dict(zip(self.totals, arrays[count:], strict=True))
+
+    def compute_owns(self, bits: Collection[int], arguments: Sequence[Any], fed: Arrays) -> Arrays:
+        """This part's own value of some totals, and nothing else."""
+        places = _locate(self.totals, bits, start=len(self._averaged))
+        owns = self._run_cut(self._cut_part(tuple(places)), arguments, fed)
+        return dict(zip(places.values(), owns, strict=True))
+
+    def compute_results(
+        self, indices: Collection[int], arguments: Sequence[Any], totals: Arrays
+    ) -> Arrays:
+        """Results of the whole batch, in dtypes that may be wider than those of the loss."""
+        places = _locate(self._from_totals, indices, start=0)
+        values = self._run_tail(self._cut_tail(tuple(places)), arguments, totals)
+        return {i: jnp.asarray(x.array) for i, (x, _) in zip(places.values(), values, strict=True)}
+
+    def compute_feedback(
+        self, bits: Collection[int], arguments: Sequence[Any], totals: Arrays, position: jax.Array
+    ) -> Arrays:
+        """What goes into the examples of the part at a position of the whole batch."""
+        places = _locate(self.feedback, bits, start=len(self._from_totals))
+        values = self._run_tail(self._cut_tail(tuple(places)), arguments, totals)
+        fed = {}
+        for bit, (value, atom) in zip(places.values(), values, strict=True):
+            feedback = self.feedback[bit]
+            shape = self._fed_shapes[bit].shape
+            leading = len(shape) - get_tapped_type(self._part_trace, feedback.part).ndim
+            array = _take_rows(jnp.asarray(round_to(value, atom)), shape, leading, position)
+            is_used = position == 0 if feedback.is_start else True
+            fed[bit] = jnp.where(is_used, array, jnp.zeros_like(array))
+        return fed
+
+    def _run_cut(self, cut: Cut, arguments: Sequence[Any], fed: Arrays) -> list[jax.Array]:
+        inputs = dict(enumerate(arguments))
+        for i, (bit, shape) in enumerate(self._fed_shapes.items(), start=len(arguments)):
+            inputs[i] = fed[bit] if bit in fed else jnp.zeros(shape.shape, shape.dtype)
+        return cut(inputs)
+
+    def _run_tail(
+        self, cut: Cut, arguments: Sequence[Any], totals: Arrays
+    ) -> list[tuple[Value, Atom]]:
+        pairs = zip(arguments, self._whole_trace.in_avals, strict=True)
+        inputs = [x if jnp.shape(x) == aval.shape else None for x, aval in pairs]
+        inputs += [totals.get(bit) for bit in self.totals]
+
+        values = []
+        for i, aval in zip(cut.reads, cut.program.in_avals, strict=True):
+            array = inputs[i]
+            if array is None:  # Dead code elimination stops at some calls, which then ignore it.
+                array = jnp.zeros(aval.shape, aval.dtype)
+            elif jnp.shape(array) != aval.shape:  # A part of one example needs fewer broadcasts.
+                is_reshaped = array.size == aval.size
+                array = (
+                    array.reshape(aval.shape)
+                    if is_reshaped
+                    else jnp.broadcast_to(array, aval.shape)
+                )
+            values.append(Value(array, is_wide=jax.typeof(array).dtype != aval.dtype))
+        return [*zip(run_wide(cut.program, values), cut.program.jaxpr.outvars, strict=True)]
+
+    def _trace_part(self) -> ClosedJaxpr:
+        part = self._part_trace
+        wanted = [x.part for x in self.totals.values()]
+
+        def enter(equation: JaxprEqn, place: Tap, operands: list[Any], run: Any) -> Tapped:
+            if can_replace_bodies(equation) or is_own_derivative(equation):
+                return run(operands, {})
+            inside = [x for x in self.totals.values() if x.part[: len(place)] == place]
+            fused = {x.part: x.fused_result for x in inside if x.fused_result is not None}
+            return call_fused(part, equation, operands, fused, run)
+
+        def run_part(arguments: list[Any], fed: list[Any]) -> list[Any]:
+            given = {x.part: array for x, array in zip(self.feedback.values(), fed, strict=True)}
+            results, found = run_tapped(part, arguments, given, wanted, enter=enter)
+            owns = [x if x.dtype == bool else upcast(x) for x in map(found.__getitem__, wanted)]
+            return [*(results[i] for i in self._averaged), *owns]
+
+        return jax.make_jaxpr(run_part)(list_types(part), [*self._fed_shapes.values()])
+
+    def _trace_tail(self) -> ClosedJaxpr:
+        whole = self._whole_trace
+
+        def get_tap(event: Total | Feedback) -> Tap:
+            return event.part if whole is self._part_trace else event.whole
+
+        taps = [*map(get_tap, self.totals.values())]
+        wanted = [*map(get_tap, self.feedback.values())]
+
+        def run_tail(arguments: list[Any], totals: list[Any]) -> list[Any]:
+            given = dict(zip(taps, totals, strict=True))
+            results, found = run_tapped(whole, arguments, given, wanted)
+            found |= given
+            return [*(results[i] for i in self._from_totals), *(found[tap] for tap in wanted)]
+
+        shapes = [get_tapped_shape(whole, tap) for tap in taps]
+        return jax.make_jaxpr(run_tail)(list_types(whole), shapes)
+
+
+def _locate(keys: Collection[int], chosen: Collection[int], *, start: int) -> dict[int, int]:
+    """The chosen keys, by their positions among the results of a program."""
+    return {position: key for position, key in enumerate(keys, start) if key in chosen}
+
+
+def _take_rows(
+    x: jax.Array, shape: tuple[int, ...], leading: int, position: jax.Array
+) -> jax.Array:
+    """The rows of one part, if an array has some for the whole batch."""
+    parts = x.size // max(math.prod(shape), 1)
+    if parts <= 1:
+        return x.reshape(shape)
+    axis = leading
+    if x.ndim == len(shape):
+        axis = next(i for i in range(x.ndim) if x.shape[i] != shape[i])
+    rows = x.shape[axis] // parts
+    return lax.dynamic_slice_in_dim(x, position * rows, rows, axis).reshape(shape)

@@ -1,0 +1,146 @@
+"""What is known of an array in the loss of a whole batch, and which operations keep a sum a sum."""
+
+import enum
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import jax.numpy as jnp
+
+from jaxdist.jaxprs import JaxprEqn, get_array_type
+from jaxdist.jaxprs.table import MOVES, PLACEMENTS, get_primitive_name
+
+
+class Kind(enum.Enum):
+    """How the parts of a batch can compute an array."""
+
+    SHARED = enum.auto()  # It does not depend on the examples.
+    EXAMPLES = enum.auto()  # Each part computes its own.
+    SUM = enum.auto()  # It is a multiple of the mean over the parts.
+    MAX = enum.auto()
+    MIN = enum.auto()
+    WHOLE = enum.auto()  # It is another function of sums and extremes, which needs their totals.
+
+
+REDUCED = (Kind.SUM, Kind.MAX, Kind.MIN)
+REDUCTIONS = {
+    **dict.fromkeys(("reduce_sum", "dot_general", "conv_general_dilated"), Kind.SUM),
+    **dict.fromkeys(("psum", "psum_invariant", "scatter-add"), Kind.SUM),
+    **dict.fromkeys(("reduce_max", "reduce_or", "pmax", "scatter-max"), Kind.MAX),
+    **dict.fromkeys(("reduce_min", "reduce_and", "pmin", "scatter-min"), Kind.MIN),
+}
+# These add a term to what a loop carries.
+ACCUMULATIONS = {"add": Kind.SUM, "add_any": Kind.SUM, "max": Kind.MAX, "min": Kind.MIN}
+COPIES = MOVES | PLACEMENTS | {"convert_element_type", "stop_gradient", "copy", "name"}
+LINEAR_IN_FIRST = COPIES | {
+    *("neg", "reduce_sum", "psum", "psum_invariant", "cumsum"),
+    *("split", "unstack", "gather", "dynamic_slice"),
+}
+LINEAR_IN_ALL = {"add", "add_any", "sub", "concatenate", "stack", "pad"}
+
+
+class Value(NamedTuple):
+    """What is known of an array.
+
+    Attributes:
+      kind: how the parts can compute it.
+      ratio: its value for the whole batch over the mean of those for the parts; None if that is unknown.
+      is_zero: whether it is a constant zero, which fits any ratio.
+      is_constant: whether it depends on no input.
+      may_number: whether it is a constant that numbers something, perhaps the examples.
+      reads_weights: whether it depends on trained or frozen weights.
+      is_trained: whether it has a derivative with respect to the trained weights.
+      is_affine: whether it is affine in the totals that have such a derivative.
+      events: a bit for each total, feedback and doubt on which it depends directly.
+      reductions: a bit for each reduction over the examples from which it is computed without examples.
+      rounding: the resolution of the coarsest dtype that it has had since it was summed.
+    """
+
+    kind: Kind = Kind.SHARED
+    ratio: float | None = 1.0
+    is_zero: bool = False
+    is_constant: bool = False
+    may_number: bool = False
+    reads_weights: bool = False
+    is_trained: bool = False
+    is_affine: bool = True
+    events: int = 0
+    reductions: int = 0
+    rounding: float = 0.0
+
+    def has_ratio(self, ratio: float) -> bool:
+        """Whether it is this multiple of the mean over the parts, up to the rounding of its constants."""
+        if self.kind not in (Kind.SHARED, Kind.SUM) or self.ratio is None:
+            return False
+        return self.is_zero or math.isclose(self.ratio, ratio, rel_tol=1e-6)
+
+
+def combine(kind: Kind, operands: Sequence[Value], *, ratio: float | None = None) -> Value:
+    """A value of this kind that depends on all operands."""
+    events = reductions = 0
+    for operand in operands:
+        events |= operand.events
+        reductions |= operand.reductions
+    return Value(
+        kind=kind,
+        ratio=ratio,
+        is_constant=all(x.is_constant for x in operands),
+        may_number=kind is Kind.SHARED and any(x.may_number for x in operands),
+        reads_weights=any(x.reads_weights for x in operands),
+        is_trained=any(x.is_trained for x in operands),
+        is_affine=kind is not Kind.WHOLE or all(x.is_affine for x in operands),
+        events=events,
+        reductions=0 if kind is Kind.EXAMPLES else reductions,
+        rounding=max((x.rounding for x in operands if kind in REDUCED), default=0.0),
+    )
+
+
+def find_common_ratio(terms: Sequence[Value]) -> float | None:
+    """The ratio of a sum of terms, or of a choice among them; None if they have no common one."""
+    ratio = next((x.ratio for x in terms if not x.is_zero), 1.0)
+    return ratio if ratio is not None and all(x.has_ratio(ratio) for x in terms) else None
+
+
+def find_ratio(equation: JaxprEqn, operands: Sequence[Value]) -> float | None:
+    """The ratio of an equation's results; None unless it is linear in the operands that are sums."""
+    name = get_primitive_name(equation)
+    ratios = [x.ratio for x in operands if x.ratio is not None and x.kind is not Kind.WHOLE]
+    if len(ratios) < len(operands) or any(x.kind in (Kind.MAX, Kind.MIN) for x in operands):
+        return None
+    if name in ("mul", "dot_general"):
+        return None if all(x.kind is Kind.SUM for x in operands) else ratios[0] * ratios[1]
+    if name == "div" and operands[1].kind is Kind.SHARED and is_inexact(equation):
+        return ratios[0] / ratios[1]
+
+    if name in LINEAR_IN_ALL:
+        terms, others = operands, []
+    elif name == "select_n":
+        terms, others = operands[1:], operands[:1]
+    elif name in LINEAR_IN_FIRST and not _truncates(equation):
+        terms, others = operands[:1], operands[1:]
+    else:
+        terms, others = [], operands
+    is_shared = all(x.kind is Kind.SHARED and x.has_ratio(1) for x in others)
+    return find_common_ratio(terms) if is_shared else None
+
+
+def find_extreme(name: str, operands: Sequence[Value]) -> Kind | None:
+    """The kind of a maximum or a minimum that an operation keeps; None if it keeps neither."""
+    kinds = {x.kind for x in operands if not (x.kind is Kind.SHARED and x.has_ratio(1))}
+    for kind in (Kind.MAX, Kind.MIN):
+        is_monotone = kind in (REDUCTIONS.get(name), ACCUMULATIONS.get(name))
+        if kinds == {kind} and (is_monotone or name in COPIES):
+            return kind
+    return None
+
+
+def is_inexact(equation: JaxprEqn) -> bool:
+    """Whether the first result of an equation can have a derivative."""
+    return jnp.issubdtype(get_array_type(equation.outvars[0]).dtype, jnp.inexact)
+
+
+def _truncates(equation: JaxprEqn) -> bool:
+    source, result = (get_array_type(x[0]).dtype for x in (equation.invars, equation.outvars))
+    if source == result:
+        return False
+    return result == jnp.bool_ or (jnp.issubdtype(source, jnp.inexact) and not is_inexact(equation))
