@@ -38,6 +38,7 @@ class Recorder:
         self._folder = run.folder
         self._held_step: int | None = None
         self._held_line: MetricsRecord | None = None
+        self._held_totals: MetricsRecord = {}
 
     def sums(self) -> Sums:
         """The totals of all records so far."""
@@ -55,13 +56,14 @@ class Recorder:
             rates, self._compiled = self._meter.measure(step, self._compiled), False
         total = {} if self._sent is None else {SENT: self._sent}
         self.seconds = self.sums().seconds
-        line = {**line, **total, **rates, "seconds": self.seconds}
+        totals = {**total, **rates, "seconds": self.seconds}
         if step != self._held_step:
-            self._pass_on(step, line)
+            self._pass_on(step, {**line, **totals})
             return
         self._held_line = line
+        self._held_totals = totals
         if self._writers:
-            held_record.store_held_record(self._folder, step, line)
+            held_record.store_held_record(self._folder, step, {**line, **totals})
 
     def hold(self, step: int) -> None:
         """Lets the coming record of a step wait for `release`, so that a writer gets each step once."""
@@ -78,7 +80,7 @@ class Recorder:
 
         self._note_compilation({**line, **evaluation})
         self.seconds = self.sums().seconds
-        self._pass_on(step, {**line, **evaluation, "seconds": self.seconds})
+        self._pass_on(step, {**line, **evaluation, **self._held_totals, "seconds": self.seconds})
         self.sync()
         if self._writers:
             held_record.remove_held_record(self._folder)

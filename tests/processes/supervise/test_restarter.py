@@ -42,15 +42,15 @@ def test_a_stopped_job_exits_as_restartable_although_the_first_to_leave_ends_all
     assert f"resuming: step {step} of 40" in ends[0][1]
 
 
-@pytest.mark.parametrize(("restarter", "expected"), [("gke-jobset", 75), ("", 0)])
-def test_without_interference_all_processes_exit_as_restartable(tmp_path, restarter, expected):
+@pytest.mark.parametrize("restarter", ["gke-jobset", ""])
+def test_without_interference_all_processes_exit_as_restartable(tmp_path, restarter):
     config, folder, port = runs.small(tmp_path), tmp_path / "run", runs.free_port()
     plan = {"JAXDIST_TEST_FAULTS": "1", "JAXDIST_FAULT_PLAN": "term:0@step=9,term:1@step=9"}
     more = {**plan, "JAXDIST_RESTARTER": restarter}
     # At full speed, the run may end before the processes have agreed on a step to stop at.
     both = [runs.join(i, port, config, folder, "--slow", "0.2", **more) for i in (0, 1)]
     ends = [runs.ended(process) for process in both]
-    assert [code for code, _, _ in ends] == [expected, expected], ends
+    assert [code for code, _, _ in ends] == [75, 75], ends
     assert "saved step" in ends[0][1]
 
 
