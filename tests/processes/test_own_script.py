@@ -115,7 +115,7 @@ assert not jd.train(experiment(steps=2000), FOLDER).finished
 @pytest.mark.slow
 def test_a_script_whose_run_was_stopped_does_not_tell_its_scheduler_that_it_is_done(tmp_path):
     config = f"CONFIG, FOLDER = {runs.small(tmp_path)!r}, {str(tmp_path / 'run')!r}"
-    runs.together(config + STOPPED, codes=(0, 75), JAXDIST_RESTARTER="slurm")
+    runs.together(config + STOPPED, codes=(75, 75), JAXDIST_RESTARTER="slurm")
 
 
 @pytest.mark.parametrize(
