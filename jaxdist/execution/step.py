@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import PartitionSpec
 
 from jaxdist import worker
 from jaxdist.adapter.split_model import split
@@ -103,9 +104,13 @@ def worker_step(
     key = step_key(spec, state)
     weights, inputs, loss_key, key_masks = prepare_loss(spec, state, batch, key)
     active = find_active(spec, state)
-    inputs = passes.add_parts(spec, state, weights, inputs, loss_key, active)
 
-    gradient = _compute_gradient(spec, weights, inputs, loss_key, active)
+    def differentiate(weights: Weights, inputs: Inputs, key: jax.Array) -> tuple[Any, Gradient]:
+        inputs = passes.add_parts(spec, state, weights, inputs, key, active)
+        return inputs.parts, _compute_gradient(spec, weights, inputs, key, active)
+
+    parts, gradient = _hide_types(spec, differentiate, weights)(weights, inputs, loss_key)
+    inputs = inputs._replace(parts=parts)
     updated = legacy_keys.flip_bits(gradient.updated, key_masks)
     reduced = _reduce_gradient(spec, gradient, batch)
 
@@ -178,6 +183,18 @@ def prepare_loss(
     inputs, key_masks = _fold_worker_into_keys(spec, weights, inputs)
     inputs = inputs._replace(loss_scale=loss_scaling.read_scale(state, spec.initial_scale))
     return weights, inputs, loss_key, key_masks
+
+
+def _hide_types(
+    spec: StepSpec, differentiate: Callable[..., Any], weights: Weights
+) -> Callable[..., Any]:
+    """Microbatches need automatic axes, even if the optimizer has the step traced on explicit ones."""
+    if not spec.axes.keeps_types or spec.execution.accumulate == 1:
+        return differentiate
+    replicated: Any = PartitionSpec()
+    grads = jax.tree.map(lambda x: jax.typeof(x).sharding.spec, weights.trained)
+    types = Gradient(*[replicated] * len(Gradient._fields))._replace(grads=grads)
+    return jax.sharding.auto_axes(differentiate, out_sharding=(replicated, types))
 
 
 def _withhold(loss: jax.Array) -> jax.Array:

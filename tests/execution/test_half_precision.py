@@ -6,6 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+import runs
 
 import jaxdist as jd
 from jaxdist.execution.sharding.state_sharding import default_mesh
@@ -118,3 +119,24 @@ def test_a_checked_trainer_starts_with_the_scale_so_that_a_scan_can_carry_its_st
     trainer.check(trainer.abstract_state(start), batches[0])
     state, _ = jax.lax.scan(trainer.step, trainer.init(start), batches)
     assert trainer.readout(state).tolist() == [-2, -2]
+
+
+def test_a_run_of_such_a_model_resumes_with_its_scale(tmp_path):
+    def train(folder, steps):
+        stream = jd.data.Stream(
+            np.full((8, 2), 8, np.float32), [range(4), range(4, 8)], batch_size=2, seed=0
+        )
+        task = jd.tasks.Task(
+            init=lambda key: jnp.zeros(2),
+            loss_fn=lambda w, x: 2.0**30 * cast_itself(w, x),
+            stream=stream,
+        )
+        algorithm = jd.all_reduce(optax.sgd(1.0))
+        experiment = jd.Experiment(
+            algorithm=algorithm, task=task, steps=steps, workers=2, writers=()
+        )
+        jd.train(experiment, folder, verbose=False)
+        return [line["loss_scale"] for line in runs.lines(folder)]
+
+    train(tmp_path, 8)
+    assert train(tmp_path, 10) == [2**15, 2**14, 2**13] + [2**12] * 7

@@ -33,6 +33,7 @@ from stand_ins.split_losses import (
 )
 
 import jaxdist as jd
+from jaxdist.models.cross_entropy import tiled_cross_entropy
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 BOTH = {"worker_axis": "data", "accumulate": 2}
@@ -395,6 +396,32 @@ def test_a_loss_that_names_its_mesh_is_exact(loss_fn, axis_type, options):
         (loss, aux), expected = jax.jit(jax.value_and_grad(loss_fn, has_aux=True))(params, batch)
         gradient, metrics = take_step(loss_fn, batch, params=params, mesh=mesh, **options)
     assert_close((gradient, metrics), (expected, aux | {"loss": loss}))
+
+
+@pytest.mark.medium
+def test_microbatches_are_exact_under_an_optimizer_that_needs_explicit_axes():
+    def negate(x):
+        return -jnp.einsum("ab,bc->ac", x, jnp.eye(N), out_sharding=P(None, "model"))
+
+    algorithm = jd.all_reduce(optax.stateless(lambda grads, _: jax.tree.map(negate, grads)))
+    mesh = jax.make_mesh((2, 2), ("data", "model"), devices=jax.devices()[:4])
+    with jax.set_mesh(mesh):
+        params, batch = jax.device_put((PARAMS, BATCH), (P(None, "model"), P("data")))
+        expected, _ = jax.jit(jax.grad(with_types, has_aux=True))(params, batch)
+        options = {"params": params, "algorithm": algorithm, "mesh": mesh, "accumulate": 2}
+        assert_close(take_step(with_types, batch, **options)[0], expected)
+
+
+@pytest.mark.medium
+def test_a_cross_entropy_that_chooses_its_tiles_by_the_batch_is_exact():
+    def loss_fn(params, batch):
+        words = jnp.tile(params["head"], (128, 1)) * jnp.linspace(0, 1, 512)[:, None]
+        losses = tiled_cross_entropy(
+            embed(params, batch), words, batch["labels"], tile_size=512 * 16
+        )
+        return losses.mean(where=batch["mask"] > 0)
+
+    assert_exact(loss_fn, accumulate=4)
 
 
 @pytest.mark.medium

@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import runs
-from stand_ins.user_meshes import assert_close, take_local_steps
+from stand_ins.user_meshes import assert_close, take_local_steps, take_step
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.essential]
 
@@ -33,6 +33,10 @@ for axis, algorithm in algorithms.items():
     model = process_allgather(trainer.readout(state), tiled=True)
     results[trainer.workers] = jax.tree.map(np.ndarray.tolist, model)
 
+split = jd.execute(algorithms[None], loss_fn, worker_axis="data", accumulate=2, sharding=TENSOR_PARALLEL)
+model = process_allgather(split.readout(split.step(split.init(PARAMS), joined)[0]), tiled=True)
+results["split"] = jax.tree.map(np.ndarray.tolist, model)
+
 state, _ = trainer.step(state, jax.tree.map(np.ones_like, part))  # a warm-up
 results["refused"] = []
 for batch in (part, jax.tree.map(jax.numpy.asarray, part)):
@@ -49,6 +53,11 @@ def results():
     program = f"TESTS = {str(runs.ROOT / 'tests')!r}\n{PROGRAM}"
     outputs = runs.together(program, JAX_NUM_CPU_DEVICES="2")
     return [json.loads(output.split("RESULTS")[1].splitlines()[0]) for output, _ in outputs]
+
+
+def test_workers_and_microbatches_in_two_processes_take_the_step_of_the_whole_batch(results):
+    for of_process in results:
+        assert_close({name: np.array(x) for name, x in of_process["split"].items()}, take_step())
 
 
 @pytest.mark.parametrize("workers", [1, 2])
