@@ -76,7 +76,7 @@ def print_once(*values: object, **options: Any) -> None:
         print(*values, **options)
 
 
-def warn_if_alone() -> None:
+def check_not_alone() -> None:
     """Rejects a process that is one of several, and does not see the others."""
     variable = _find_ignored_cluster_variable()
     # The hosts of a TPU slice see each other in any case.

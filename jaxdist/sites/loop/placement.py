@@ -34,7 +34,7 @@ def make_single_worker(
     algorithm: Algorithm, flat: Flat, params: Params, untrained: Untrained, site: int
 ) -> SiteWorkers:
     """One worker with the devices and the shardings of a model, which is given flat and split."""
-    script.warn_if_alone()
+    script.check_not_alone()
     loop_mesh = _find_loop_mesh(flat)
     # Names such as "worker" have a meaning for the engine.
     axis_names = {name: f"axis{i}" for i, name in enumerate(loop_mesh.axis_names)}
