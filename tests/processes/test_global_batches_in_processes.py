@@ -5,7 +5,7 @@ import json
 import numpy as np
 import pytest
 import runs
-from stand_ins.user_meshes import assert_close, take_local_steps, take_step
+from stand_ins.user_meshes import assert_close, take_local_steps
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.essential]
 
@@ -17,7 +17,7 @@ import jaxdist as jd
 jd.processes.initialize()
 import jax, numpy as np, optax
 from jax.experimental.multihost_utils import process_allgather
-from stand_ins.user_meshes import BATCH, PARAMS, RATE, TENSOR_PARALLEL, loss_fn, make_mesh
+from stand_ins.user_meshes import BATCH, PARAMS, RATE, TENSOR_PARALLEL, loss_fn, make_mesh, take_step
 
 mesh = make_mesh("explicit", data=2, model=2)
 jax.set_mesh(mesh)
@@ -35,7 +35,7 @@ for axis, algorithm in algorithms.items():
 
 split = jd.execute(algorithms[None], loss_fn, worker_axis="data", accumulate=2, sharding=TENSOR_PARALLEL)
 model = process_allgather(split.readout(split.step(split.init(PARAMS), joined)[0]), tiled=True)
-results["split"] = jax.tree.map(np.ndarray.tolist, model)
+results["error"] = max(float(np.abs(model[name] - x).max()) for name, x in take_step().items())
 
 state, _ = trainer.step(state, jax.tree.map(np.ones_like, part))  # a warm-up
 results["refused"] = []
@@ -57,7 +57,7 @@ def results():
 
 def test_workers_and_microbatches_in_two_processes_take_the_step_of_the_whole_batch(results):
     for of_process in results:
-        assert_close({name: np.array(x) for name, x in of_process["split"].items()}, take_step())
+        assert of_process["error"] < 2e-6
 
 
 @pytest.mark.parametrize("workers", [1, 2])

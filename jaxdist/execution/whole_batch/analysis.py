@@ -10,7 +10,6 @@ from typing import Any
 
 import jax.numpy as jnp
 
-from jaxdist.execution.loss.model_calls import is_own_derivative
 from jaxdist.execution.whole_batch.edges import (
     Edge,
     compare_constants,
@@ -22,6 +21,7 @@ from jaxdist.execution.whole_batch.steps import (
     Scope,
     Step,
     find_accumulation,
+    is_transparent,
     numbers_examples,
     ranks_examples,
     sums_one_term,
@@ -334,7 +334,7 @@ class Analysis:
         return [self._meet_examples(edge, step) for edge in step.edges]
 
     def _call(self, step: Step) -> list[Value]:
-        if can_replace_bodies(step.equation) or is_own_derivative(step.equation):
+        if is_transparent(step.equation) and (step.has_examples or step.name != "custom_jvp_call"):
             return [x.value for x in self._visit_body(step, 0, [x.value for x in step.edges])]
         if step.scope.is_fused or not step.has_examples:
             return [

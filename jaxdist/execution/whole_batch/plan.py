@@ -12,12 +12,13 @@ import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.execution.loss import declared_metrics
-from jaxdist.execution.loss.model_calls import Inputs, Weights
+from jaxdist.execution.loss.model_calls import Inputs, Weights, with_derivative
 from jaxdist.execution.metrics import Rows
 from jaxdist.execution.whole_batch.events import Feedback, Total
 from jaxdist.execution.whole_batch.outline import LOSS, Outline, Role
 from jaxdist.execution.whole_batch.programs import Arrays, Programs
 from jaxdist.execution.whole_batch.values import Kind
+from jaxdist.type_aliases import Params
 
 # The key of aux that holds the parts' own values of the totals that the metrics and the state need.
 OWNS = "the sums of the parts"
@@ -148,6 +149,19 @@ class Plan:
 
     def call(self, weights: Weights, inputs: Inputs, key: jax.Array) -> tuple[jax.Array, Any]:
         """The loss of one part and its aux, with zeros for what is computed from totals afterwards."""
+        if not self.programs.changes_mesh:
+            return self._call(weights, inputs, key)
+
+        # JAX cannot carry residuals out of another mesh, so the gradient is taken here.
+        def differentiate(weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+            def call(trained: Params) -> Any:
+                return self._call(Weights(trained, weights.frozen), inputs, key)
+
+            return jax.value_and_grad(call, has_aux=True)(weights.trained)
+
+        return with_derivative(self._call, differentiate)(weights, inputs, key)
+
+    def _call(self, weights: Weights, inputs: Inputs, key: jax.Array) -> tuple[jax.Array, Any]:
         parts: Parts = inputs.parts
         arguments = list_arguments(weights, inputs, key)
         fed = self._feed([*self.programs.feedback], arguments, parts)

@@ -14,10 +14,11 @@ from jaxdist.execution.loss.model_calls import is_own_derivative
 from jaxdist.execution.whole_batch.events import Feedback, Total
 from jaxdist.execution.whole_batch.fused import call_fused
 from jaxdist.execution.whole_batch.outline import Outline
+from jaxdist.execution.whole_batch.steps import is_transparent
 from jaxdist.jaxprs import Atom, ClosedJaxpr, JaxprEqn
-from jaxdist.jaxprs.bodies import can_replace_bodies
 from jaxdist.jaxprs.editing import Cut, list_types, make_slicer, remove_dead_code, remove_prints
 from jaxdist.jaxprs.taps import Tap, Tapped, get_tapped_shape, get_tapped_type, run_tapped
+from jaxdist.jaxprs.traversal import walk_equations
 from jaxdist.jaxprs.widening import Value, round_to, run_wide
 from jaxdist.worker.precision import upcast
 
@@ -36,11 +37,13 @@ class Programs:
     Attributes:
       totals: the sums and extremes that the tail reads, by their bits.
       feedback: what the tail gives back to the parts, by its bit.
+      changes_mesh: whether the loss runs under another mesh than the step, such as one with explicit axes.
     """
 
     def __init__(self, outline: Outline, part: ClosedJaxpr, whole: ClosedJaxpr | None) -> None:
         self.totals = outline.events.select(Total, outline.active)
         self.feedback = outline.feedback
+        self.changes_mesh = any(map(is_own_derivative, walk_equations(part, None)))
         self._from_totals = [*outline.from_totals]
         self._averaged = [i for i in range(len(outline.results)) if i not in self._from_totals]
         self._part_trace = part
@@ -127,7 +130,7 @@ class Programs:
         wanted = [x.part for x in self.totals.values()]
 
         def enter(equation: JaxprEqn, place: Tap, operands: list[Any], run: Any) -> Tapped:
-            if can_replace_bodies(equation) or is_own_derivative(equation):
+            if is_transparent(equation):
                 return run(operands, {})
             inside = [x for x in self.totals.values() if x.part[: len(place)] == place]
             fused = {x.part: x.fused_result for x in inside if x.fused_result is not None}

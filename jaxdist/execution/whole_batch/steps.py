@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import jax.numpy as jnp
 
+from jaxdist.execution.loss.model_calls import is_own_derivative
 from jaxdist.execution.whole_batch.edges import (
     Edge,
     Shapes,
@@ -17,7 +18,9 @@ from jaxdist.execution.whole_batch.values import (
     Kind,
 )
 from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs.bodies import can_replace_bodies
 from jaxdist.jaxprs.pairing import Partner
+from jaxdist.jaxprs.questions import JAX_FOLDER
 from jaxdist.jaxprs.table import CALLS, count_scan_operands, get_primitive_name
 from jaxdist.jaxprs.taps import Tap
 from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs
@@ -78,6 +81,14 @@ class Step(NamedTuple):
         if self.partner is None or not self.is_paired:
             return False
         return self.partner.equation.params["length"] != self.equation.params["length"]
+
+
+def is_transparent(equation: JaxprEqn) -> bool:
+    """Whether a call has the derivative of its body, as those of JAX itself do."""
+    if can_replace_bodies(equation) or is_own_derivative(equation):
+        return True
+    file = str(list_nested_jaxprs(equation)[0].jaxpr.debug_info.func_filename)
+    return get_primitive_name(equation) == "custom_jvp_call" and file.startswith(JAX_FOLDER)
 
 
 def sums_one_term(step: Step) -> bool:
