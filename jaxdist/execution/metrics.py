@@ -1,7 +1,7 @@
 """Metrics of a loss that are not plain means: sums, maxima, weighted means and rows.
 
 A loss wraps such a value in its dict of metrics. The step then reports what one device would have
-computed from the whole batch, with any number of workers and microbatches.
+computed from the whole batch, also with `workers=N`, and with workers that have their own models.
 
 >>> import numpy as np, optax, jaxdist as jd
 >>> def loss_fn(w, x):

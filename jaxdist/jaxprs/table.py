@@ -31,9 +31,6 @@ MOVES = _split_names("broadcast_in_dim reshape squeeze transpose slice rev")
 REARRANGEMENTS = MOVES | PLACEMENTS | {"convert_element_type"}
 # These return parts of their first operand.
 PARTS = MOVES | _split_names("dynamic_slice gather copy unstack")
-WRITES = _split_names("dynamic_update_slice scatter scatter-add concatenate")
-SUMS = _split_names("reduce_sum psum dot_general conv_general_dilated")
-EXTREMES = _split_names("reduce_max reduce_min reduce_or reduce_and scatter-max scatter-min sort")
 # These are the common elementwise primitives. `is_elementwise` needs a few milliseconds for any other.
 ELEMENTWISE = _split_names("""
     abs add add_any and clamp convert_element_type copy div eq exp ge gt integer_pow is_finite le log lt
@@ -50,12 +47,11 @@ OF_ANY_DTYPE = PARTS | _split_names("""
 # These hold a function, or `jax.lax` does not export them. Their derivatives are linear.
 OTHERS = _split_names("""
     reduce reduce_window select_and_scatter scatter-mul scatter-sub custom_linear_solve name device_put empty
-    ragged_dot_general random_gamma new_ref get swap addupdate freeze psum_invariant reduce_scatter""")
+    ragged_dot_general random_gamma new_ref get swap addupdate freeze psum_invariant reduce_scatter
+    scatter scatter-add scatter-max scatter-min dynamic_update_slice reduce_or reduce_and sort""")
 # The names of custom kernels begin with these.
 KERNELS = ("pallas_call", "dot_product_attention")
-_LISTED = ANY_CALLS.union(
-    CONTROL_FLOW, HOST_CALLS, PLACEMENTS, WRITES, EXTREMES, ELEMENTWISE, OF_ANY_DTYPE, OTHERS
-)
+_LISTED = ANY_CALLS.union(CONTROL_FLOW, HOST_CALLS, PLACEMENTS, ELEMENTWISE, OF_ANY_DTYPE, OTHERS)
 _LAX_PRIMITIVES = {
     x for module in (lax, lax.linalg) for x in vars(module).values() if isinstance(x, Primitive)
 }

@@ -19,7 +19,6 @@ class Finding(NamedTuple):
 
     warning: str = ""  # It is empty if there is nothing to fix.
     microbatch_effect: str = ""  # Why another `accumulate` would give another model.
-    is_certain: bool = True
     refusal: str = ""  # With this name, of `REFUSALS`, the warning is an error.
 
 

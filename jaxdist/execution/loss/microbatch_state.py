@@ -1,4 +1,4 @@
-"""Finds out how model state depends on the examples, for skipped steps, sites and the detectors."""
+"""Finds out how model state depends on the examples, for skipped steps and for sites."""
 
 import enum
 from collections.abc import Callable, Sequence
@@ -19,8 +19,7 @@ class Dependence(enum.IntEnum):
 
     NONE = 0
     MEAN = 1
-    TOTAL = 2
-    OTHER = 3
+    OTHER = 2
 
 
 Rule = Callable[[Any, Sequence[Dependence]], Dependence]

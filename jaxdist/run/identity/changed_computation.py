@@ -234,7 +234,7 @@ def measure_accumulation(fields: Sequence[Difference], checked: Checked) -> Find
     trainer.check(state, checked.batch)
     findings = measure_split(trainer, state, trainer.put_batch(checked.batch), is_compared=True)
     effects = [finding for finding in findings if finding.microbatch_effect]
-    return max(effects, key=lambda finding: finding.is_certain, default=None)
+    return next(iter(effects), None)
 
 
 def classify_accumulation(field: Difference, finding: Finding | None) -> Difference:
@@ -242,4 +242,4 @@ def classify_accumulation(field: Difference, finding: Finding | None) -> Differe
     if field.name != ACCUMULATE or finding is None:
         return field
     description = f"{field.description}, and {finding.microbatch_effect}"
-    return field._replace(kind=Kind.RESULT, description=description, is_certain=finding.is_certain)
+    return field._replace(kind=Kind.RESULT, description=description)
