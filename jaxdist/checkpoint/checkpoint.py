@@ -110,6 +110,7 @@ def restore(
       like: a state of arrays or of `jax.ShapeDtypeStruct`s with the expected tree, shapes and dtypes. Its
         shardings may differ from those of the saved state. Leaves without a sharding go to the first device.
         Without `like`, the state is a dict of all arrays by their stored paths, in the memory of the host.
+        A `State` also gets a stored loss scale that `like` lacks.
       step: the step to restore; None restores the newest intact one.
 
     Returns:
@@ -117,8 +118,8 @@ def restore(
 
     Raises:
       NothingIntact: no step is intact; the message lists the reasons. It is a `Refused`.
-      Refused: the newest intact step does not match the tree, shapes or dtypes of `like`. Arrays are never
-        cast, and no older step is tried.
+      Refused: the newest intact step does not match the tree, shapes or dtypes of `like`. Arrays are only
+        cast to master weights, and no older step is tried.
 
     Example:
       >>> import tempfile, jax.numpy as jnp, jaxdist as jd
@@ -131,4 +132,4 @@ def restore(
       {"['w']": Array([1., 1., 1.], dtype=float32)}
       >>> folder.cleanup()
     """
-    return read(directory, like, step=step)
+    return read(directory, like, step=step, keeps_scale=True)

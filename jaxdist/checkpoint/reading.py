@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 import jax
 
+from jaxdist.algorithms.base import State
+from jaxdist.algorithms.features.loss_scale import LossScale, with_loss_scale
 from jaxdist.checkpoint import checks, orbax_arrays, step_folders, stored_leaves, verified_files
 from jaxdist.checkpoint.stored_leaves import Leaves
 from jaxdist.errors import NothingIntact, Refused
@@ -43,6 +45,7 @@ def read(
     *,
     step: int | None = None,
     heartbeat: Callable[[], None] = lambda: None,
+    keeps_scale: bool = False,
 ) -> Restored | None:
     """Restores a state; see `checkpoint.restore`.
 
@@ -51,14 +54,20 @@ def read(
       like: see `checkpoint.restore`.
       step: see `checkpoint.restore`.
       heartbeat: called whenever any process makes progress.
+      keeps_scale: whether a `State` gets a stored loss scale even if `like` has none.
     """
     if like is None:
         return read_arrays(directory, None, step=step, heartbeat=heartbeat)
     leaves = orbax_arrays.leaves_with_paths(like)
-    restored = read_arrays(directory, leaves, step=step, heartbeat=heartbeat)
+    keeps_scale = keeps_scale and isinstance(like, State)
+    restored = read_arrays(
+        directory, leaves, step=step, heartbeat=heartbeat, keeps_scale=keeps_scale
+    )
     if restored is None:
         return None
-    return restored._replace(state=jax.tree.unflatten(jax.tree.structure(like), restored.state))
+    state = jax.tree.unflatten(jax.tree.structure(like), restored.state[: len(leaves)])
+    scale = restored.state[len(leaves) :]
+    return restored._replace(state=with_loss_scale(state, LossScale(*scale)) if scale else state)
 
 
 def read_arrays(
@@ -69,6 +78,7 @@ def read_arrays(
     heartbeat: Callable[[], None] = lambda: None,
     partial: int | None = None,
     reader: Reader | None = None,
+    keeps_scale: bool = False,
 ) -> Restored | None:
     """Restores arrays by their paths in a state, in a list.
 
@@ -81,6 +91,7 @@ def read_arrays(
       partial: the format of the paths (`manifest.FORMAT`), if the state may have other arrays too, which are
         not read. None means that the leaves are a whole state in the newest format.
       reader: reads the verified files in place of `orbax_arrays.read`.
+      keeps_scale: whether the list ends with the arrays of a stored loss scale that `leaves` lack.
     """
     root = step_folders.resolve_root(directory)
     exchange = keepalive.begin_exchange("restore", heartbeat)
@@ -100,7 +111,14 @@ def read_arrays(
         candidate = candidates.pop()
         with step_folders.open_local_root(root) as local_root:
             result = _try_restore_step(
-                root, local_root, candidate, leaves, exchange, partial=partial, reader=reader
+                root,
+                local_root,
+                candidate,
+                leaves,
+                exchange,
+                partial=partial,
+                reader=reader,
+                keeps_scale=keeps_scale,
             )
         if isinstance(result, Restored):
             return result._replace(refused=tuple(rejections))
@@ -139,6 +157,7 @@ def _try_restore_step(
     *,
     partial: int | None,
     reader: Reader | None,
+    keeps_scale: bool,
 ) -> Restored | str:
     """Restores the arrays of a step, or returns a description of the fault that any process found."""
     step_folder = root / str(step)
@@ -152,6 +171,8 @@ def _try_restore_step(
     if leaves is None:
         leaves = stored_leaves.list_stored(metadata)
         partial = metadata["format"]
+    elif keeps_scale:
+        leaves = [*leaves, *stored_leaves.list_loss_scale(metadata, leaves)]
     plan = stored_leaves.plan_restore(step, metadata, leaves, partial=partial)
     targets = orbax_arrays.make_targets(plan.needed)
     fault = verified_files.fetch_arrays(

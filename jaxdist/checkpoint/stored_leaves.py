@@ -42,6 +42,21 @@ def list_stored(metadata: Mapping[str, Any]) -> Leaves:
     ]
 
 
+def list_loss_scale(metadata: Mapping[str, Any], leaves: Leaves) -> Leaves:
+    """The leaves of a stored loss scale, if a state lacks them; they are replicated on its devices."""
+    names = {name for name, _ in leaves}
+    shapes = {name: tuple(shape) for name, shape, _ in metadata["leaves"]}
+    if any(name in names or name not in shapes for name in migrations.LOSS_SCALE):
+        return []
+    sharding = orbax_arrays.get_sharding(leaves[-1][1])
+    if isinstance(sharding, NamedSharding):
+        sharding = NamedSharding(sharding.mesh, PartitionSpec())
+    return [
+        (name, jax.ShapeDtypeStruct(shapes[name], jnp.int32, sharding=sharding))
+        for name in migrations.LOSS_SCALE
+    ]
+
+
 def plan_restore(
     step: int, metadata: Mapping[str, Any], leaves: Leaves, *, partial: int | None = None
 ) -> Plan:

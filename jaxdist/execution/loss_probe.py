@@ -22,7 +22,7 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.worker.sequential_vmap import isolate
 
 MOST_PAIRS = 4
-SMALL_WEIGHT = 0.1
+SMALL_CHANGE = 0.1
 
 
 class Sample(NamedTuple):
@@ -43,7 +43,7 @@ def probe_workers(
 
     def test_worker(state: State, batch: PyTree) -> jax.Array:
         weights, inputs, key, _ = prepare_loss(spec, state, batch, step_key(spec, state))
-        weights = weights._replace(trained=jax.tree.map(_replace_zeros, weights.trained))
+        weights = weights._replace(trained=jax.tree.map(_perturb, weights.trained))
 
         def test_pair(weights: Weights, inputs: Inputs, key: jax.Array, pair: Any) -> jax.Array:
             cast = [spec.loss.cast(weights, inputs._replace(batch=part)) for part in pair]
@@ -86,12 +86,12 @@ def _stack_pairs(spec: StepSpec, batch: PyTree) -> tuple[PyTree, PyTree]:
     return first, last
 
 
-def _replace_zeros(weight: jax.Array) -> jax.Array:
-    """Gives small, different values to an array of zeros, which would give all examples the same loss."""
+def _perturb(weight: jax.Array) -> jax.Array:
+    """All examples may have the same loss at the start: with a layer of zeros, or at a reference model."""
     if not jnp.issubdtype(weight.dtype, jnp.floating):
         return weight
     phase = jnp.ones(weight.shape, jnp.float32)
     for axis in range(weight.ndim):
         phase *= axis + 1.5 + lax.broadcasted_iota(jnp.float32, weight.shape, axis)
-    values = (SMALL_WEIGHT * jnp.sin(phase) ** 2).astype(weight.dtype)
-    return weight + values * (weight == 0).all().astype(weight.dtype)
+    change = (SMALL_CHANGE * jnp.sin(phase) ** 2).astype(weight.dtype)
+    return weight + change * (weight + (weight == 0).all().astype(weight.dtype))

@@ -69,14 +69,13 @@ def add_scale(state: State, initial: float | None) -> State:
     return with_loss_scale(state, LossScale(zero, zero, zero))
 
 
-def add_missing_scale(state: State, initial: float | None, sharding: Any, workers: int) -> State:
-    """`add_scale` outside a step, for a state that was made before the loss was known to need one."""
-    if (
-        initial is None
-        or get_loss_scale(state) is not None
-        or privacy.bounds(state.shared, state.local)
-    ):
+def fit_scale(state: State, initial: float | None, sharding: Any, workers: int) -> State:
+    """`add_scale` outside a step. A scale that is not needed, or is that of other workers, is dropped."""
+    scale = get_loss_scale(state)
+    if scale is not None and initial is not None and len(scale.exponent) == workers:
         return state
+    if initial is None or privacy.bounds(state.shared, state.local):
+        return state if scale is None else with_loss_scale(state, None)
     is_abstract = isinstance(state.step, jax.ShapeDtypeStruct)
 
     def make_zeros() -> Any:

@@ -12,7 +12,6 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
-from jaxdist.algorithms.features.loss_scale import get_loss_scale
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.execution import detectors, frozen, interrupts, program
@@ -22,7 +21,7 @@ from jaxdist.execution.dispatcher import Metrics, StepDispatcher
 from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.loss_probe import Sample
-from jaxdist.execution.loss_scaling import add_missing_scale
+from jaxdist.execution.loss_scaling import fit_scale
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
@@ -145,7 +144,7 @@ class Trainer:
             pinned = _leaf_shardings(self._abstract_state(shapes, annotated))
         state = self.programs.start(pinned, jax.tree.map(put_global, params, shardings))
         # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
-        return jax.block_until_ready(self._move_step(self._add_loss_scale(state)))
+        return jax.block_until_ready(self._move_step(self._fit_loss_scale(state)))
 
     def _take_mesh_of(self, params: Params | TracedParams) -> None:
         """Moves a trainer that has no mesh of the user's to the one on which its first model is placed."""
@@ -419,7 +418,7 @@ class Trainer:
         shapes = jax.eval_shape(lambda tree: tree, batch)
         shardings = self._placer.make_shardings(batch, leading=0, for_step=True)
         return self.compiled.lower(
-            self._move_step_back(self._add_loss_scale(state)),
+            self._move_step_back(self._fit_loss_scale(state)),
             program.with_shardings(shapes, shardings),
         )
 
@@ -478,21 +477,20 @@ class Trainer:
             if batch is original_batch and not is_tracing():
                 self._ready_layouts[layout] = on_host
 
-        if self.spec.traced.multiplies_float16 and get_loss_scale(state) is None:
-            state = self._add_loss_scale(state)
-            is_newest = False
+        if not is_newest:
+            state = self._fit_loss_scale(state)
         state, metrics = self._dispatcher.run(
             self.programs, state, batch, leading=leading, on_host=on_host, is_newest=is_newest
         )
         return state, self._to_user_mesh(metrics)
 
-    def _add_loss_scale(self, state: State) -> State:
-        """Only a batch shows that a model casts itself to float16, so an earlier state has no scale."""
+    def _fit_loss_scale(self, state: State) -> State:
+        """Only a batch shows that a model casts itself to float16, so a state may lack its scale."""
         mesh = self.inner_mesh
         sharding = NamedSharding(
             mesh, PartitionSpec(AXIS) if AXIS in mesh.axis_names else PartitionSpec()
         )
-        return add_missing_scale(state, self.spec.initial_scale, sharding, self.workers)
+        return fit_scale(state, self.spec.initial_scale, sharding, self.workers)
 
     def _as_arrays(self, batch: PyTree, leading: int) -> PyTree:
         """Converts tensors and Python numbers; a batch that has none is returned itself."""

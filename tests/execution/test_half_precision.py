@@ -140,3 +140,27 @@ def test_a_run_of_such_a_model_resumes_with_its_scale(tmp_path):
 
     train(tmp_path, 8)
     assert train(tmp_path, 10) == [2**15, 2**14, 2**13] + [2**12] * 7
+
+
+@pytest.mark.parametrize("options", [{}, {"worker_axis": "data"}], ids=str)
+def test_a_loop_of_such_a_model_restores_its_scale(options, tmp_path):
+    def make_trainer():
+        return jd.execute(
+            jd.all_reduce(optax.sgd(1.0)), lambda w, x: 2.0**30 * cast_itself(w, x), **options
+        )
+
+    start, batch = np.zeros(2, np.float32), np.full((8, 2), 64, np.float32)
+    first, second = make_trainer(), make_trainer()
+    jd.checkpoint.save(tmp_path, 8, first.steps(first.init(start), np.stack([batch] * 8))[0])
+    _, metrics = second.step(jd.checkpoint.restore(tmp_path, second.init(start)).state, batch)
+    assert metrics["loss_scale"] == 2**9
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_a_count_among_the_metrics_is_not_rounded(accumulate):
+    def loss_fn(w, mask):
+        return (w * mask).mean(), {"count": mask.sum()}
+
+    algorithm = jd.all_reduce(optax.sgd(1.0))
+    trainer = jd.execute(algorithm, loss_fn, accumulate=accumulate, compute_dtype=jnp.bfloat16)
+    assert trainer.step(trainer.init(0.0), np.ones((8, 301), np.float32))[1]["count"] == 2408

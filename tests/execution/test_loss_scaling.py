@@ -220,10 +220,11 @@ def test_a_checkpoint_has_the_scale_and_serves_other_dtypes(tmp_path):
     restored = jd.checkpoint.restore(tmp_path, half.abstract_state(0.0)).state
     assert restored.local.loss_scale.exponent.tolist() == [-1, 0, -1, 0]
 
-    jd.checkpoint.save(tmp_path, 7, jd.checkpoint.restore(tmp_path, full.abstract_state(0.0)).state)
+    restored = jd.checkpoint.restore(tmp_path, full.abstract_state(0.0)).state
+    assert full.readout(restored) == half.readout(state)
+    jd.checkpoint.save(tmp_path, 7, full.step(restored, np.ones((4, 2), np.float32))[0])
     restored = jd.checkpoint.restore(tmp_path, half.abstract_state(0.0)).state
     assert not restored.local.loss_scale.exponent.any()
-    assert half.readout(restored) == full.readout(state)
 
 
 def test_new_workers_begin_with_the_lowest_scale():

@@ -217,6 +217,16 @@ def test_a_layer_of_zeros_does_not_hide_an_interaction():
         take_step(INTERACTING["neighbors"], params=PARAMS | {"head": 0 * PARAMS["head"]}, workers=2)
 
 
+def test_a_start_at_the_reference_model_does_not_hide_pairs_from_two_halves():
+    def dpo(params, batch):
+        reference = jax.tree.map(jnp.asarray, PARAMS)
+        chosen, rejected = jnp.split((errors(reference, batch) - errors(params, batch)).sum(1), 2)
+        return -jax.nn.log_sigmoid(0.1 * (chosen - rejected)).mean()
+
+    with pytest.raises(jd.Refused, match=COMBINES):
+        take_step(dpo, accumulate=2)
+
+
 class Encoder(nnx.Module):
     def __init__(self):
         rngs = nnx.Rngs(0)

@@ -130,6 +130,14 @@ def sorted_by_expert(params, batch):
     return jnp.square(outputs).sum(-1).mean(where=batch["mask"].ravel() > 0)
 
 
+def in_ragged_groups(params, batch):
+    experts = batch["labels"].ravel() % 2
+    order = jnp.argsort(experts)
+    states = embed(params, batch).reshape(-1, N)[order]
+    outputs = lax.ragged_dot(states, jnp.stack([*params.values()]), jnp.bincount(experts, length=2))
+    return jnp.square(outputs[jnp.argsort(order)]).sum(-1).mean(where=batch["mask"].ravel() > 0)
+
+
 def stratified(params, batch):
     times = (0.3 + jnp.arange(len(batch["mask"]))) / len(batch["mask"])
     return (errors(params, batch) * times[:, None]).mean()
@@ -173,6 +181,7 @@ OTHERS = {
     "count from the model": lambda p, b: errors(p, b).mean(where=predict(p, b).max(-1) > 0.5),
     "learned weight": lambda p, b: jnp.exp(-p["head"][0, 0]) * masked(p, b) + p["head"][0, 0],
     "sorted by expert": sorted_by_expert,
+    "dropless experts": in_ragged_groups,
     "stratified times": stratified,
     "mean of classes": by_class,
     "loop by index": by_index,
@@ -208,18 +217,44 @@ def test_a_ratio_is_exact_with_an_axis_of_workers(name, accumulate):
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize("accumulate", [1, 2])
+def test_a_constant_beside_a_count_sees_all_workers(accumulate):
+    def loss_fn(params, batch):
+        is_counted = batch["reward"] == BATCH["reward"][0]
+        gains = batch["reward"] / batch["reward"].std(ddof=1)
+        return (errors(params, batch).sum(1) * gains * is_counted).sum() / jnp.maximum(
+            is_counted.sum(), 1
+        )
+
+    assert_exact(loss_fn, workers=4, accumulate=accumulate)
+
+
+@pytest.mark.medium
+def test_chunks_that_pad_two_parts_to_the_size_of_one_are_exact():
+    def loss_fn(params, batch):
+        padded = {name: jnp.pad(x, (0, -x.size % 16)) for name, x in make_chunks(batch, -1).items()}
+        return in_map(params, padded)
+
+    assert_exact(loss_fn, accumulate=16)
+
+
+@pytest.mark.medium
 def test_a_group_that_fills_a_part_is_not_cut():
     assert_exact(grouped, **BOTH)
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("accumulate", [1, 2])
-def test_a_sum_is_the_mean_over_an_axis_of_workers(accumulate):
+@pytest.mark.parametrize(("accumulate", "ratio"), [(1, 0), (2, 0), (2, 1)])
+def test_a_sum_is_the_mean_over_an_axis_of_workers(accumulate, ratio):
+    def compute_loss(params, batch, workers=1):
+        total = errors(params, batch).sum() / workers + penalty(params)
+        return total + masked(params, batch) if ratio else total
+
     def loss_fn(params, batch):
-        return errors(params, batch).sum(), {"tokens": batch["mask"].sum(), "rows": batch["reward"]}
+        return compute_loss(params, batch), {"tokens": batch["mask"].sum(), "rows": batch["reward"]}
 
     gradient, metrics = take_step(loss_fn, workers=2, accumulate=accumulate)
-    loss, expected = jax.value_and_grad(lambda p: errors(p, BATCH).sum() / 2)(PARAMS)
+    loss, expected = jax.value_and_grad(compute_loss)(PARAMS, BATCH, workers=2)
     assert_close((gradient, metrics["loss"]), (expected, loss))
     assert metrics["tokens"] == BATCH["mask"].sum() / 2
     np.testing.assert_array_equal(metrics["rows"], BATCH["reward"])

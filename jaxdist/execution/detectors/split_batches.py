@@ -16,6 +16,7 @@ from jaxdist.execution.whole_batch.planning import (
     plan_loss,
     suggest_whole_batch,
 )
+from jaxdist.execution.whole_batch.values import Kind
 from jaxdist.jaxprs.questions import draws_numbers
 from jaxdist.utils.result_warnings import ignore_warnings
 
@@ -68,7 +69,7 @@ def _check_claims(step: TracedStep, outline: Outline) -> Iterator[Finding]:
     split = step.find_split()
     failed = [i for i, doubts in outline.doubts.items() if any(x.is_certain for x in doubts)]
     if step.is_first_step and not failed:
-        failed = _measure(step, split)
+        failed = _measure(step, split, outline)
     if failed is None:
         # Hardly any loss has a number for each pair of examples without combining them.
         failed = [i for i, doubts in outline.doubts.items() if any(x.has_pairs for x in doubts)]
@@ -102,12 +103,19 @@ def _check_claims(step: TracedStep, outline: Outline) -> Iterator[Finding]:
     yield Finding(message, refusal=REFUSAL)
 
 
-def _measure(step: TracedStep, split: Split) -> list[int] | None:
+def _measure(step: TracedStep, split: Split, outline: Outline) -> list[int] | None:
     """The results whose claims are false; None if they cannot be measured."""
     with step.enter_mesh():
         found = outline_two_parts(step.spec, split, *step.arguments)
     if found is None or step.probe is None:
         return None
+
+    # Padding may give two parts the shapes of one, which hides sums that the whole batch has shown.
+    trace, of_two = found
+    unknown = {x.result for x in outline.claims if x.value.kind is Kind.EXAMPLES}
+    claims = [x for x in of_two.claims if x.value.kind is not Kind.EXAMPLES or x.result in unknown]
     with ignore_warnings():
-        claims = find_false_claims(step.probe, step.enter_mesh, *found)
+        claims = find_false_claims(
+            step.probe, step.enter_mesh, trace, of_two._replace(claims=claims)
+        )
     return None if claims is None else [claim.result for claim in claims]

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.jaxprs import ClosedJaxpr
 from jaxdist.jaxprs.traversal import Sources, call_traced, find_uses
-from jaxdist.jaxprs.widening import Value, has_narrow_number, round_to, run_wide
+from jaxdist.jaxprs.widening import Value, has_narrow_number, run_wide
 
 # An array with so many columns is a matrix of weights, whose rows are activations.
 EMBEDDING_WIDTH = 16
@@ -24,7 +24,7 @@ Arguments = tuple[Weights, Inputs]
 
 
 def call(loss: Callable[..., Any], stored: Arguments, cast: Arguments, key: Any) -> Any:
-    """`loss(*cast, key)`, with the batch and the tables of the `stored` arguments."""
+    """`loss(*cast, key)`, with the batch and the tables of the `stored` arguments. No result is rounded."""
     program, result = jax.make_jaxpr(lambda *x: loss(*x), return_shape=True)(*cast, key)
     arguments = [Value(x, is_constant=is_index(x)) for x in jax.tree.leaves((cast, key))]
     for position, x in _find_exact_tables(program, stored[0], *cast).items():
@@ -35,11 +35,7 @@ def call(loss: Callable[..., Any], stored: Arguments, cast: Arguments, key: Any)
     if not (any(x.is_wide for x in arguments) or has_narrow_number(program)):
         return call_traced(program, result, cast, key)
 
-    values = run_wide(program, arguments)
-    results = [*map(round_to, values, program.jaxpr.outvars)]
-    if isinstance(result, tuple):  # A sum of many losses may not fit into float16.
-        results[0] = values[0].array
-    return jax.tree.structure(result).unflatten(results)
+    return jax.tree.structure(result).unflatten(x.array for x in run_wide(program, arguments))
 
 
 def _find_exact_tables(

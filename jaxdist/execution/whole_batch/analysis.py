@@ -5,6 +5,7 @@ none is a reduction. Its result stays a `Kind.SUM` through linear operations. An
 `Total`, and what that operation computes is `Feedback` if it goes back into the examples.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -27,6 +28,7 @@ from jaxdist.execution.whole_batch.steps import (
     sums_one_term,
 )
 from jaxdist.execution.whole_batch.values import (
+    COMPARISONS,
     COPIES,
     REDUCED,
     REDUCTIONS,
@@ -34,6 +36,7 @@ from jaxdist.execution.whole_batch.values import (
     Value,
     combine,
     find_common_ratio,
+    find_degree,
     find_extreme,
     find_ratio,
     is_inexact,
@@ -45,7 +48,6 @@ from jaxdist.jaxprs.table import CALLS, KERNELS, count_scan_operands
 from jaxdist.jaxprs.taps import RESULTS
 from jaxdist.jaxprs.traversal import list_nested_jaxprs
 
-COMPARISONS = {"eq", "ne", "lt", "le", "gt", "ge"}
 LAYERS = ("dot_general", "conv_general_dilated", "ragged_dot", *KERNELS)
 
 
@@ -109,6 +111,8 @@ class Analysis:
                 shapes = compare_shapes(atom, other if is_paired else None)
                 dtype = getattr(atom.aval, "dtype", jnp.int32)
                 value = read(atom, other)
+                if isinstance(atom, Literal) and not value.has_ratio(1):
+                    value = value._replace(degree=-1 if value.ratio and value.ratio < 1 else 1)
                 if value.may_number and shapes.grows:
                     value = value._replace(ratio=None)
                 edges.append(Edge(value, shapes, dtype, (*scope.whole, index, i), tap))
@@ -155,7 +159,8 @@ class Analysis:
         bit = self.events.add(Feedback(source, edge.whole, edge.part, has_rows, is_start))
         if source.reads_weights and source.kind is Kind.WHOLE:
             self._feedback_of_model |= bit
-        return Value(reads_weights=source.reads_weights, is_trained=source.is_trained, events=bit)
+        fed = combine(Kind.SHARED, [source], ratio=1.0)
+        return fed._replace(is_constant=False, may_number=False, events=bit, reductions=0)
 
     def _meet_examples(self, edge: Edge, step: Step) -> Value:
         """The value of an operand in an operation on examples."""
@@ -163,6 +168,10 @@ class Analysis:
         if value.kind is Kind.EXAMPLES or (value.kind is Kind.SHARED and value.has_ratio(1)):
             return value
         if value.kind is not Kind.SHARED:
+            # Integers that meet reordered examples are sizes or offsets within the part, as those of experts.
+            events = combine(Kind.EXAMPLES, [x.value for x in step.edges if x is not edge]).events
+            if jnp.issubdtype(edge.dtype, jnp.integer) and self.events.select(Doubt, events):
+                return Value(Kind.EXAMPLES, reads_weights=value.reads_weights)
             return self._feed(edge, step.scope)
 
         # A constant that depends on the size of the batch may be an index or a position within the part.
@@ -190,6 +199,12 @@ class Analysis:
             value = self._apply_to_examples(step)
         else:
             value = self._apply_without_examples(step)
+
+        sums_rows = value.kind is Kind.SUM and step.has_examples
+        degree = find_degree(step.equation, [edge.value for edge in step.edges]) + sums_rows
+        if value.is_constant and value.ratio:
+            degree = round(math.log(abs(value.ratio), self._parts))
+        value = value._replace(degree=1 if name == "iota" and value.ratio is None else degree)
 
         results = []
         for variable in step.equation.outvars:
@@ -259,7 +274,8 @@ class Analysis:
             self._mark_statistics(edges, operands)
 
         doubt = self._find_doubt(step, is_reduction=kind is not None)
-        terms = combine(Kind.EXAMPLES, [*operands, Value(events=doubt)])
+        terms = combine(Kind.EXAMPLES, [*operands, Value(is_constant=True, events=doubt)])
+        terms = terms._replace(is_constant=False)
         if kind is None:
             return terms
         value = self._accumulate(kind, terms, start, step)
@@ -446,5 +462,6 @@ class Analysis:
             if kind is None:
                 doubt = Value(events=self.events.add(Doubt(step.place)))
             else:
-                results[i] = self._accumulate(kind, results[i], start, step)
+                total = self._accumulate(kind, results[i], start, step)
+                results[i] = total._replace(degree=total.degree + (kind is Kind.SUM))
         return [x._replace(events=x.events | doubt.events) for x in results]

@@ -58,9 +58,12 @@ class Outline(NamedTuple):
     Attributes:
       results: what it returns.
       from_totals: the results that are no means over the parts, by their index.
+      with_feedback: the results that read feedback.
+      sums: the results that are plain sums over the examples.
       events: those of its analysis.
       active: the events on which the results depend.
       of_loss: those on which the loss itself depends.
+      of_others: those on which the results depend that each part keeps for itself.
       claims: what the analysis could not prove.
       doubts: those of each result, by its index.
       normalizes_one_term: whether a batch statistic is that of a single number in each part.
@@ -68,9 +71,12 @@ class Outline(NamedTuple):
 
     results: list[Result]
     from_totals: dict[int, Value]
+    with_feedback: list[int]
+    sums: list[int]
     events: Events
     active: int
     of_loss: int
+    of_others: int
     claims: list[Claim]
     doubts: dict[int, list[Doubt]]
     normalizes_one_term: bool
@@ -129,9 +135,10 @@ def outline_loss(
         of_statistics |= feedback.source.reductions
 
     from_totals = {}
+    with_feedback = []
     claims = {}
     all_doubts = {}
-    active = of_loss = 0
+    active = of_loss = of_others = 0
     may_feed = True
     for i, (edge, (role, _)) in enumerate(zip(edges, results, strict=True)):
         is_own = i in skipped or role is Role.DECLARED or edge.shapes.grows
@@ -139,6 +146,7 @@ def outline_loss(
             bits = events.follow(edge.value.events) & active & ~events.statistics
             is_own = not events.select(Feedback, bits)
         if is_own or (role is not Role.LOSS and edge.value.reductions & of_statistics):
+            of_others |= events.follow(edge.value.events) if i in skipped else 0
             continue
 
         is_mean = edge.value.has_ratio(1)
@@ -153,6 +161,8 @@ def outline_loss(
             continue
 
         active |= bits
+        if events.select(Feedback, bits & ~events.statistics):
+            with_feedback.append(i)
         if role is Role.LOSS:
             of_loss = bits
         sums = {x.whole: x.source for x in events.select(Total, bits).values()}
@@ -167,9 +177,12 @@ def outline_loss(
     return Outline(
         results=results,
         from_totals=from_totals,
+        with_feedback=with_feedback,
+        sums=[i for i in from_totals if edges[i].value.has_ratio(parts)],
         events=events,
         active=active,
         of_loss=of_loss,
+        of_others=of_others,
         claims=[*claims.values()],
         doubts=all_doubts,
         normalizes_one_term=bool(analysis.single_terms & of_statistics),

@@ -30,11 +30,12 @@ def add_parts(
     spec: StepSpec, state: State, weights: Weights, inputs: Inputs, key: jax.Array, active: Active
 ) -> Inputs:
     """The inputs of one worker with what its loss needs of the whole batch."""
-    split = find_split(spec, state)
-    rows, _, plan = plan_loss(spec, split, weights, inputs)
+    rows, _, plan = plan_loss(spec, find_split(spec, state), weights, inputs)
     if plan is None and not rows:
         return inputs
-    first = worker.index() * split.microbatches if split.is_global else jnp.int32(0)
+    first = jnp.int32(0)
+    if plan is not None and plan.split.is_global:
+        first = worker.index() * plan.split.microbatches
     inputs = inputs._replace(parts=Parts(plan, rows, first=first, number=jnp.int32(0)))
     return inputs if plan is None else _run_passes(spec, plan, weights, inputs, key, active)
 
@@ -110,6 +111,9 @@ def compute_later_results(
             results |= isolate(partial(spec.loss.call, partial(compute, indices)))(
                 weights, known, key
             )
+    if plan.split.averages_sums:
+        sums = results.keys() & set(plan.outline.sums)
+        results |= {i: results[i].astype(float) / plan.split.workers for i in sums}
     return {plan.outline.results[i].path: x for i, x in results.items()}
 
 

@@ -31,11 +31,13 @@ class Split(NamedTuple):
       microbatches: their number in each worker.
       workers: the number of workers whose totals are merged; 1 if each has a loss of its own.
       is_global: whether a sum is the total over these workers, and not their mean.
+      averages_sums: whether a metric that is a plain sum is reported as that mean all the same.
     """
 
     microbatches: int
     workers: int = 1
     is_global: bool = False
+    averages_sums: bool = False
 
     @property
     def parts(self) -> int:
@@ -112,8 +114,7 @@ class Plan:
     @property
     def changes_training(self) -> bool:
         """Whether the loss or the state, and not only a metric, differs from the mean over the parts."""
-        has_feedback = any(bit & self.outline.of_loss for bit in self.programs.feedback)
-        return has_feedback or bool(self.list_results(Role.LOSS, Role.STATE))
+        return LOSS in self.outline.with_feedback or bool(self.list_results(Role.LOSS, Role.STATE))
 
     def list_results(self, *roles: Role) -> list[int]:
         """The results with these roles that are computed from totals."""
@@ -171,11 +172,11 @@ class Plan:
         shapes, structure = jax.tree.flatten(self._result)
         later = [i for i in self.outline.from_totals if i != LOSS]
         for i in later:
-            is_count = not jnp.issubdtype(shapes[i].dtype, jnp.inexact)
             is_metric = self.outline.results[i].role is Role.METRIC
-            results[i] = jnp.zeros(
-                shapes[i].shape, jnp.float32 if is_count and is_metric else shapes[i].dtype
-            )
+            dtype = shapes[i].dtype
+            if is_metric and (dtype.itemsize < 4 or not jnp.issubdtype(dtype, jnp.inexact)):
+                dtype = jnp.float32
+            results[i] = jnp.zeros(shapes[i].shape, dtype)
         loss, aux = structure.unflatten([results[i] for i in range(len(shapes))])
         return loss, {**aux, OWNS: stack_over_parts({b: owns[b] for b in self.list_totals(later)})}
 

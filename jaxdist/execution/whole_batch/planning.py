@@ -15,7 +15,7 @@ from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.execution.loss.worker_traces import cast_shapes
 from jaxdist.execution.step_spec import StepSpec, microbatch_shapes, name_workers
-from jaxdist.execution.whole_batch.outline import Outline, Role, list_results, outline_loss
+from jaxdist.execution.whole_batch.outline import LOSS, Outline, Role, list_results, outline_loss
 from jaxdist.execution.whole_batch.plan import Plan, Split
 from jaxdist.execution.whole_batch.programs import Programs
 from jaxdist.execution.worker_map import STATE_AXES
@@ -104,7 +104,7 @@ def _make_plan(
     is_merged = split.microbatches * split.workers > 1 and REFUSAL not in spec.execution.allow
     if not is_merged and not _may_have_rows(spec, part, arguments):
         return Planned()
-    times = max(split.parts, 2)
+    times = split.parts if split.parts > 1 else max(split.workers, 2)
     whole = _trace_larger(spec, part, arguments, times=times)
     if whole is None:
         return Planned()
@@ -127,8 +127,10 @@ def _make_plan(
     if not (outline.from_totals or outline.feedback):
         return Planned(rows, outline)
 
-    programs = Programs(outline, part.program, whole.program if is_larger else None)
-    plan = Plan(split, part.result, outline, programs)
+    plan = _plan_true_totals(spec, split, part, arguments, outline)
+    if plan is None:
+        programs = Programs(outline, part.program, whole.program if is_larger else None)
+        plan = Plan(split, part.result, outline, programs)
     if plan.is_circular or sum(each.runs_model for each in plan.passes) > MOST_PASSES:
         refuse_unless_allowed(
             REFUSAL,
@@ -137,6 +139,37 @@ def _make_plan(
             spec.execution.allow,
         )
     return Planned(rows, outline, plan)
+
+
+def _plan_true_totals(
+    spec: StepSpec, split: Split, part: LossTrace, arguments: tuple[Weights, Inputs], own: Outline
+) -> Plan | None:
+    """With `workers=N`, the plan for a loss that does not grow with its batch; None for any other.
+
+    The mean of the workers' counts would spoil `maximum(count, 1)` or `count - 1`. What is a mean over the
+    workers in the outline of a worker's `own` batch stays one.
+    """
+    roles = {own.results[i].role for i in own.from_totals}
+    if split.is_global or split.workers == 1 or roles & {Role.STATE, Role.CARRIED}:
+        return None
+    split = split._replace(is_global=True, averages_sums=True)
+    whole = _trace_larger(spec, part, arguments, times=split.parts)
+    if whole is None:
+        return None
+
+    changed = {*own.from_totals, *own.with_feedback}
+    skipped = [
+        i for i, x in enumerate(own.results) if i not in changed and x.role is not Role.WEIGHTED
+    ]
+    outline = outline_loss(
+        part, whole, arguments, parts=split.parts, is_larger=True, skipped=skipped
+    )
+    loss = outline.from_totals.get(LOSS)
+    if (loss is not None and loss.degree > 0) or any(
+        bit & outline.of_others for bit in outline.feedback
+    ):
+        return None
+    return Plan(split, part.result, outline, Programs(outline, part.program, whole.program))
 
 
 def describe_split(spec: StepSpec, split: Split) -> str:

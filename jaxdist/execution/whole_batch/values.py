@@ -36,6 +36,9 @@ LINEAR_IN_FIRST = COPIES | {
     *("neg", "reduce_sum", "psum", "psum_invariant", "cumsum"),
     *("split", "unstack", "gather", "dynamic_slice"),
 }
+COMPARISONS = {"eq", "ne", "lt", "le", "gt", "ge"}
+POWERS = {"sqrt": 0.5, "rsqrt": -0.5, "square": 2}
+MOST_DEGREES = 4  # A loop might raise a degree forever.
 LINEAR_IN_ALL = {"add", "add_any", "sub", "concatenate", "stack", "pad"}
 
 
@@ -45,6 +48,7 @@ class Value(NamedTuple):
     Attributes:
       kind: how the parts can compute it.
       ratio: its value for the whole batch over the mean of those for the parts; None if that is unknown.
+      degree: the power of the number of examples with which it grows, as far as its operations show.
       is_zero: whether it is a constant zero, which fits any ratio.
       is_constant: whether it depends on no input.
       may_number: whether it is a constant that numbers something, perhaps the examples.
@@ -58,6 +62,7 @@ class Value(NamedTuple):
 
     kind: Kind = Kind.SHARED
     ratio: float | None = 1.0
+    degree: float = 0
     is_zero: bool = False
     is_constant: bool = False
     may_number: bool = False
@@ -84,6 +89,7 @@ def combine(kind: Kind, operands: Sequence[Value], *, ratio: float | None = None
     return Value(
         kind=kind,
         ratio=ratio,
+        degree=_find_largest_degree(operands),
         is_constant=all(x.is_constant for x in operands),
         may_number=kind is Kind.SHARED and any(x.may_number for x in operands),
         reads_weights=any(x.reads_weights for x in operands),
@@ -122,6 +128,28 @@ def find_ratio(equation: JaxprEqn, operands: Sequence[Value]) -> float | None:
         terms, others = [], operands
     is_shared = all(x.kind is Kind.SHARED and x.has_ratio(1) for x in others)
     return find_common_ratio(terms) if is_shared else None
+
+
+def find_degree(equation: JaxprEqn, operands: Sequence[Value]) -> float:
+    """The degree of an equation's results, apart from a sum over the examples."""
+    name = get_primitive_name(equation)
+    degrees = [x.degree for x in operands]
+    if name in ("mul", "dot_general"):
+        degree = sum(degrees)
+    elif name == "div":
+        degree = degrees[0] - degrees[1]
+    elif name in POWERS or name == "integer_pow":
+        degree = degrees[0] * POWERS.get(name, equation.params.get("y", 1))
+    elif name in COMPARISONS or name in ("log", "log1p"):
+        degree = 0
+    else:
+        degree = _find_largest_degree(operands[1:] if name == "select_n" else operands)
+    return min(max(degree, -MOST_DEGREES), MOST_DEGREES)
+
+
+def _find_largest_degree(terms: Sequence[Value]) -> float:
+    """A fixed number, such as a guard against a count of zero, has no say."""
+    return max((x.degree for x in terms if x.degree or not x.is_constant), default=0)
 
 
 def find_extreme(name: str, operands: Sequence[Value]) -> Kind | None:

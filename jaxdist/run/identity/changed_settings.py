@@ -53,6 +53,12 @@ def compare_settings(config: Config, stored: StoredRun) -> Settings:
     options = _compare_options(config, stored)
     fields = _compare_fields(config, stored, options)
     matched = {field.option for field in fields}
+    if (
+        stored.fields and stored.fingerprint
+    ):  # That shows the effect of a field which the record lacks.
+        matched |= {x for x in field_classes.FIELD_CLASSES if x.startswith("execution.")} - {
+            *stored.fields
+        }
     options = [option for option in options if option.name not in matched]
     if config.source and stored.fingerprint:
         return Settings(fields, options, edits)

@@ -109,7 +109,8 @@ def _suggest_continuations(
         return []
 
     fixes = []
-    if HYPERPARAMETERS in names:
+    # Other hyperparameters fit the checkpoint, and so do master weights that it lacks.
+    if HYPERPARAMETERS in names or "execution.master_weights" not in stored.fields:
         names.discard("initial_state")
     can_be_forced = decide(changes, Situation.FORCED) is not REJECT
     if can_be_forced and not names & OF_ARRAYS:
