@@ -24,11 +24,13 @@ pytestmark = [
 def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
-    def train(name, settings, steps=8, **origin):
+    def train(name, settings, steps=8, resume="auto", **origin):
         joint = jd.Joint(tmp_path / f"{name}_shared", site=0, sites=1, **origin)
         algorithm = jd.federated(optax.sgd(0.1), local_steps=2)
         options = {"algorithm": algorithm, "joint": joint, "privacy": settings, "steps": steps}
-        jd.train(experiment(TASK, save_every=4, **options), tmp_path / name, verbose=False)
+        jd.train(
+            experiment(TASK, save_every=4, **options), tmp_path / name, resume=resume, verbose=False
+        )
         return json.loads((tmp_path / name / "privacy.json").read_text())
 
     train("old", privacy())
@@ -47,7 +49,7 @@ def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, 
     assert status["epsilon"] == pytest.approx(3, abs=0.05)
     shutil.rmtree(tmp_path / "old")
     with pytest.warns(jd.ResultWarning, match="epsilon was"):
-        train("new", privacy(epsilon=4, total_epsilon=4), steps=10, **origin)
+        train("new", privacy(epsilon=4, total_epsilon=4), steps=10, resume="force", **origin)
     (file,) = (tmp_path / "state").rglob("*site-0.json")
     assert ledger.count_ledger_steps(ledger.read(file).entries).total() == 8 + 6
 

@@ -12,6 +12,7 @@ from stand_ins.split_losses import (
     BATCH,
     PARAMS,
     N,
+    assert_close,
     assert_exact,
     embed,
     errors,
@@ -40,8 +41,8 @@ def measurements(monkeypatch):
     results = []
     measure = split_batches.find_false_claims
 
-    def record(*arguments):
-        results.append(measure(*arguments))
+    def record(*arguments, **options):
+        results.append(measure(*arguments, **options))
         return results[-1]
 
     monkeypatch.setattr(split_batches, "find_false_claims", record)
@@ -274,6 +275,11 @@ def test_a_median_among_the_metrics_is_rejected_unless_it_is_declared():
     with pytest.raises(jd.Refused, match=r"aux\['typical'\], .* return jd.metrics.Rows"):
         take_step(report(lambda x: x), workers=2)
     take_step(report(jd.metrics.Mean), workers=2)
+
+
+def test_a_worker_with_a_single_example_may_index_it():
+    gradient, _ = take_step(INTERACTING["first example"], workers=16)
+    assert_close(gradient, jax.grad(lambda params: errors(params, BATCH).mean())(PARAMS))
 
 
 def test_a_batch_of_graphs_is_not_cut():

@@ -14,14 +14,15 @@ if sys.argv[1] == "without":
     stub.Finding = object
     stub.TracedStep = mock.Mock
     stub.watch_loss = lambda loss_fn, layout, notes: loss_fn
-    stub.find_mistakes = lambda step: []
+    stub.find_mistakes = stub.find_split_effects = lambda step: []
 
 import jax.numpy as jnp, numpy as np, optax
 from flax import nnx
 import jaxdist as jd
 
 def loss_fn(model, x):
-    return jnp.square(model(x)).max()
+    y = model(x)
+    return jnp.square(y).mean(), {"spread": y.std()}
 
 rngs = nnx.Rngs(0)
 model = nnx.Sequential(nnx.Linear(3, 3, rngs=rngs), nnx.BatchNorm(3, rngs=rngs), nnx.Dropout(0.1, rngs=rngs))
@@ -42,5 +43,5 @@ def test_the_step_is_the_same_without_the_detectors():
         for x in ("with", "without")
     )
     assert whole.stdout == stripped.stdout
-    assert "is no mean over separate examples" in whole.stderr
-    assert "is no mean over separate examples" not in stripped.stderr
+    assert "runs the model once more" in whole.stderr
+    assert "runs the model once more" not in stripped.stderr

@@ -252,7 +252,9 @@ def test_a_thousand_rounds_are_one_program_that_sends_what_is_declared():
         jd.push_sum(optax.sgd(0.1), topology),
         jd.gradient_tracking(optax.sgd(0.1), topology),
     ):
-        lowered = jd.execute(algorithm, wide, workers=16).lower(params, jnp.ones(16))
+        lowered = jd.execute(algorithm, wide, workers=16, master_weights=False).lower(
+            params, jnp.ones(16)
+        )
         assert lowered.as_text().count("\n") < 1000
         collectives = jd.audit.collectives(lowered)
         assert {c.kind for c in collectives} == {"all_gather", "all_reduce"}

@@ -6,6 +6,7 @@ import jax
 
 from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.detectors.swapped_parts import find_false_claims
+from jaxdist.execution.loss.batch_axes import select_examples
 from jaxdist.execution.whole_batch.events import Total
 from jaxdist.execution.whole_batch.outline import Outline, Role
 from jaxdist.execution.whole_batch.plan import Plan, Split
@@ -114,8 +115,13 @@ def _measure(step: TracedStep, split: Split, outline: Outline) -> list[int] | No
     trace, of_two = found
     unknown = {x.result for x in outline.claims if x.value.kind is Kind.EXAMPLES}
     claims = [x for x in of_two.claims if x.value.kind is not Kind.EXAMPLES or x.result in unknown]
+    _, rows = select_examples(step.spec.execution.batch_axes, step.rows)
     with ignore_warnings():
         claims = find_false_claims(
-            step.probe, step.enter_mesh, trace, of_two._replace(claims=claims)
+            step.probe,
+            step.enter_mesh,
+            trace,
+            of_two._replace(claims=claims),
+            may_take_first=rows == split.parts == 1,
         )
     return None if claims is None else [claim.result for claim in claims]

@@ -63,8 +63,13 @@ def find_false_claims(
     enter_mesh: Callable[[], AbstractContextManager[None]],
     trace: LossTrace,
     outline: Outline,
+    *,
+    may_take_first: bool,
 ) -> list[Claim] | None:
-    """The claims that fail for a loss of two parts; None if it cannot be called without side effects."""
+    """The claims that fail for a loss of two parts; None if it cannot be called without side effects.
+
+    With `may_take_first`, the loss may ignore its second part, because it is written for a single example.
+    """
     claims = outline.claims
     if not claims:
         return []
@@ -115,7 +120,7 @@ def find_false_claims(
 
         # The first call is repeated, which shows the noise of kernels that are not deterministic.
         results = lax.map(call, jnp.array([(0, 0), (0, 0), (1, 1), (0, 1), (1, 0)]))
-        compare = partial(_is_false, order_tolerance=order_tolerance)
+        compare = partial(_is_false, order_tolerance=order_tolerance, may_take_first=may_take_first)
         return jnp.stack([*map(compare, claims, results, tolerances)])
 
     return [claim for claim, is_false in zip(claims, probe(run_calls), strict=True) if is_false]
@@ -132,7 +137,9 @@ def _choose_tolerance(claim: Claim, eps: float, program: ClosedJaxpr) -> float:
     return LEAST_TOLERANCE + 2 * value.rounding + is_routed * eps / 16
 
 
-def _is_false(claim: Claim, results: Any, tolerance: float, *, order_tolerance: float) -> jax.Array:
+def _is_false(
+    claim: Claim, results: Any, tolerance: float, *, order_tolerance: float, may_take_first: bool
+) -> jax.Array:
     (again, aa, bb, ab, ba), magnitudes = results
     merge = {Kind.MAX: jnp.maximum, Kind.MIN: jnp.minimum}.get(claim.value.kind, jnp.add)
     # The rounding of one element of an array may be that of its largest.
@@ -140,7 +147,8 @@ def _is_false(claim: Claim, results: Any, tolerance: float, *, order_tolerance: 
     noise = 4 * jnp.abs(again - aa).max(initial=0)
     interacts = jnp.abs(merge(aa, bb) - merge(ab, ba)) > tolerance * magnitude + noise
     has_order = jnp.abs(ab - ba) > (tolerance + order_tolerance) * magnitude + noise
-    return (interacts | has_order).any()
+    reads_second = jnp.maximum(jnp.abs(ab - aa), jnp.abs(ba - bb)) > tolerance * magnitude + noise
+    return (interacts | has_order).any() & (reads_second.any() | (not may_take_first))
 
 
 def _join(shape: tuple[int, ...], parts: Sequence[jax.Array], choice: jax.Array) -> jax.Array:

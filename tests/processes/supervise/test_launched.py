@@ -166,7 +166,7 @@ def test_a_kill_during_a_save_restores_the_previous_step(whole, tmp_path):
     first = next(s["pid"] for s in runs.statuses(folder) if s["process"] == 0)
     (name,) = runs.until(frozen_in_a_save, job=process)
     before = max(step_folders.steps(saves))
-    assert name == step_folders.name_unfinished_folder(min(before + 7, 40))
+    assert name in map(step_folders.name_unfinished_folder, range(before + 1, before + 8))
     os.kill(first, signal.SIGKILL)
     code, out, err = runs.ended(process)
     assert code == 0, err

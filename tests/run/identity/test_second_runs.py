@@ -300,49 +300,50 @@ def with_parts(loss_fn, accumulate, **fields):
     return make_experiment(task=make_task(loss_fn=loss_fn), execution=execution, **fields)
 
 
-@pytest.mark.filterwarnings("ignore:.* the batch has . parts")
 @pytest.mark.parametrize(
-    ("loss_fn", "old", "new", "reason"),
+    "loss_fn",
     [
-        (lambda w, x: jnp.average(x @ w + 1, weights=abs(x[:, 0])), 1, 2, "no mean over separate"),
-        (
-            lambda w, x: jax.nn.logsumexp((x + w[None]) @ x.T, 1).mean(),
-            2,
-            1,
-            "no mean over separate",
-        ),
-        (lambda w, x: jnp.square(x @ w - 1).sum() / 64, 1, 2, "a sum over the examples"),
-        (
-            lambda w, x: jnp.square((x - x.mean(0)[None]) + w[None]).mean(),
-            1,
-            2,
-            "the batch statistics",
-        ),
+        lambda w, x: jnp.average(x @ w + 1, weights=abs(x[:, 0])),
+        lambda w, x: jnp.square(x @ w - 1).sum() / 64,
     ],
-    ids=["weighted", "contrastive", "sum", "centered"],
+    ids=["weighted", "sum"],
 )
-def test_accumulation_is_a_change_if_it_changes_the_loss(loss_fn, old, new, reason):
-    jd.train(with_parts(loss_fn, old), "run")
-    with pytest.raises(jd.Refused, match=reason):
-        jd.train(with_parts(loss_fn, new), "run")
+def test_accumulation_is_no_change_of_a_loss_that_stays_exact(loss_fn):
+    jd.train(with_parts(loss_fn, 1, steps=2), "run")
+    resumed = jd.train(with_parts(loss_fn, 2, steps=4), "run")
+    straight = jd.train(with_parts(loss_fn, 1, steps=4), "straight")
+    np.testing.assert_allclose(resumed.model, straight.model, rtol=1e-5)
+
+
+def test_accumulation_is_a_change_of_batch_statistics():
+    def loss_fn(w, x):
+        features = x + w[None]
+        return jnp.square((features - features.mean(0)[None]) @ w - 1).mean()
+
+    jd.train(with_parts(loss_fn, 1), "run")
+    with pytest.raises(jd.Refused, match="the batch statistics"):
+        jd.train(with_parts(loss_fn, 2), "run")
 
 
 def test_a_run_measures_its_split_only_with_new_code(monkeypatch):
+    def by_index(w, x, key):
+        return squared_error(w, x[jnp.arange(len(x))], key)
+
     calls = []
     probe = trainer_checks.probe_workers
     monkeypatch.setattr(trainer_checks, "probe_workers", lambda *x: calls.append(1) or probe(*x))
-    jd.train(with_parts(squared_error, 2, steps=2), "run")
-    jd.train(with_parts(squared_error, 2, steps=4), "run")
+    jd.train(with_parts(by_index, 2, steps=2), "run")
+    jd.train(with_parts(by_index, 2, steps=4), "run")
     assert len(calls) == 1
 
-    jd.train(with_parts(squared_error, 1, steps=6), "run")
+    jd.train(with_parts(by_index, 1, steps=6), "run")
     assert len(calls) == 2
 
-    with pytest.warns(jd.ResultWarning) as caught:
-        jd.train(
-            with_parts(lambda w, x: jnp.square(x @ w - 1).max(), 1, steps=8), "run", resume="force"
-        )
-    assert any("write workers=1, spread_examples=True" in str(x.message) for x in caught)
+    contrastive = with_parts(
+        lambda w, x: jax.nn.logsumexp((x + w[None]) @ x.T, 1).mean(), 1, steps=8
+    )
+    with pytest.raises(jd.Refused, match="write workers=1, spread_examples=True"):
+        jd.train(contrastive, "run", resume="force")
 
 
 def with_stream(examples=X, **options):

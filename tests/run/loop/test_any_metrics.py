@@ -153,7 +153,7 @@ def test_a_run_that_is_stopped_before_its_first_step_claims_no_checkpoint(
         yield lambda: True
 
     monkeypatch.setattr(signals, "stop_requested", stopped)
-    assert main.main(["train", str(density[0]), "--workdir", str(tmp_path / "run")]) == 0
+    assert main.main(["train", str(density[0]), "--workdir", str(tmp_path / "run")]) == 75
     out = capsys.readouterr().out
     assert "saved step" not in out
     assert "saved nothing; to start: jaxdist train" in out

@@ -82,7 +82,7 @@ def count_reads(folder, *, arrays, **intervals):
         return sum(jnp.mean((x - batch) ** 2) for x in params), {"largest": batch.max()}
 
     stream = jd.data.Stream(np.arange(4, dtype=np.float32), [[0, 1], [2, 3]], batch_size=1, seed=0)
-    task = jd.tasks.Task(init=lambda key: [jnp.zeros(2)] * arrays, loss_fn=loss, stream=stream)
+    task = jd.tasks.Task(init=lambda key: [jnp.zeros(3)] * arrays, loss_fn=loss, stream=stream)
     algorithm = jd.all_reduce(optax.sgd(0.1, momentum=0.5))
     counts = {}
     with record_reads() as reads:

@@ -45,7 +45,7 @@ experiment = jd.Experiment(
 results = []
 for ends in (99, 7), (15, 16), (23, 23), (40, 40):
     try:
-        ending = float(jd.train(experiment, folder, verbose=False).model)
+        ending = float(jd.train(experiment, folder, resume="force", verbose=False).model)
     except (KeyError, RuntimeError) as error:
         ending = [type(error).__name__, *getattr(error, "__notes__", ())]
     results.append([max(map(int, filter(str.isdecimal, os.listdir(f"{folder}/checkpoints")))), ending])

@@ -226,11 +226,11 @@ def test_an_earlier_outcome_does_not_return_the_metrics_of_a_new_run_of_another_
 
 @pytest.mark.slow
 @pytest.mark.essential
-def test_an_outcome_keeps_its_history_when_a_resumed_run_removes_its_checkpoint():
+def test_an_outcome_keeps_its_history_and_its_checkpoint_when_its_run_is_extended():
     keep = jd.checkpoint.Keep(newest=1)
     earlier = jd.train(make_experiment(steps=4, keep=keep), RUN)
     jd.train(make_experiment(steps=8, keep=keep), RUN)
-    assert not (RUN / "checkpoints" / "4").exists()
+    assert (RUN / "checkpoints" / "4").exists()
     assert earlier.history["step"].tolist() == [1, 2, 3, 4]
 
 

@@ -56,7 +56,7 @@ def test_a_resumed_run_that_is_rejected_leaves_all_as_it_was(tmp_path, made, spo
     (folder / "checkpoints" / "16" / "about" / "metadata").write_text("damaged")
     before = files(folder)
     with pytest.raises(jd.Refused, match=reason):
-        jd.train(dataclasses.replace(made, task=spoil(task)), folder, log=lambda line: None)
+        jd.train(dataclasses.replace(made, task=spoil(task)), folder, resume="force", verbose=False)
     assert files(folder) == before
 
 

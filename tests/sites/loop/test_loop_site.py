@@ -321,7 +321,7 @@ def test_what_the_site_would_ignore_is_rejected(tmp_path):
         (jd.averaged(diloco(), decay=0.9), "without a wrapper"),
         (jd.local_sgd(IDENTITY, period=2, memory="averaged"), "without memory"),
         (jd.federated(IDENTITY, local_steps=2, correction=jd.fedprox(0.1)), "proximal term"),
-        (diloco(period=4), "write steps=8"),
+        (diloco(period=4), "write steps=4 or steps=8"),
     ]:
         with pytest.raises(jd.Refused, match=message):
             site_in(tmp_path, 0, algorithm).join(START)
