@@ -59,6 +59,6 @@ def test_the_suggested_fix_gives_haiku_its_statistics():
         state, _ = trainer.step(trainer.init(start), X)
         return trainer.readout(state)["state"]["batch_norm/~/mean_ema"]["average"]
 
-    with pytest.warns(jd.ResultWarning, match=r"rounded to 1.*x.astype\(jnp.float32\)"):
-        assert np.isnan(train(jnp.bfloat16)).all()
+    with pytest.raises(jd.Refused, match=r"rounded to 1.*x.astype\(jnp.float32\)"):
+        train(jnp.bfloat16)
     np.testing.assert_allclose(train(jnp.float32), 2.0, rtol=1e-6)

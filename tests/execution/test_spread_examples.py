@@ -17,7 +17,6 @@ from jaxdist.execution.idle_devices import describe_idle_devices
 pytestmark = [
     pytest.mark.usefixtures("standard_promotion"),
     # The references take the masked mean of each microbatch, of which jaxdist warns.
-    pytest.mark.filterwarnings("ignore:masked_loss is no mean over separate examples"),
 ]
 
 WIDTH = 64

@@ -61,7 +61,6 @@ def test_a_loss_and_an_evaluation_may_mask_missing_values(tmp_path):
     assert outcome.history["test/error"].item() == 2
 
 
-@pytest.mark.filterwarnings("ignore:.* is no mean over separate examples.* workers=2")
 def test_a_missing_value_that_reaches_the_gradient_is_named(tmp_path):
     with pytest.raises(
         FloatingPointError, match=r"step 1: worker 1 .* where batch\['x'\] holds nan .*nan_to_num"
