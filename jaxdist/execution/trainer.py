@@ -142,6 +142,7 @@ class Trainer:
         pinned = ()
         if self._is_spread:  # Otherwise no sharding is pinned, which saves tracing the state.
             pinned = _leaf_shardings(self._abstract_state(shapes, annotated))
+        self._checks.warn_of_multiplied_state(shapes, annotated)
         state = self.programs.start(pinned, jax.tree.map(put_global, params, shardings))
         # Wait, because the program may read the arrays of `params` in place, and the caller may change them.
         return jax.block_until_ready(self._move_step(self._fit_loss_scale(state)))
@@ -243,6 +244,7 @@ class Trainer:
         shapes = sharded_init.param_shapes(params)
         annotated = self._annotate(params)
         self._checks.check_state_once(shapes)
+        self._checks.warn_of_multiplied_state(shapes, annotated)
         return self._abstract_state(shapes, annotated)
 
     @under_any_mesh
@@ -253,7 +255,7 @@ class Trainer:
           state: the current state; its arrays are donated and cannot be used afterwards. So a Ctrl-C during
             the step is raised only after it has returned, and your loop keeps a valid state.
           batch: the global batch, with leaves `[examples, ...]` on the host or on devices. They may be
-            tensors of PyTorch, and single numbers. If the trainer was made with `workers=`, the leaves are
+            tensors of PyTorch, and single numbers. With `workers=` and no `worker_axis`, the leaves are
             `[workers, examples, ...]` instead; with several processes, those on the host may then have the
             rows of `local_workers` only.
 
@@ -371,7 +373,7 @@ class Trainer:
 
     def _to_user_mesh(self, tree: PyTree) -> PyTree:
         user = self.spec.axes.user
-        return tree if user is None else user.move(tree)
+        return tree if user is None else user.move_all(tree)
 
     @under_any_mesh
     def evaluate(
@@ -446,8 +448,8 @@ class Trainer:
     def local_workers(self) -> tuple[int, ...]:
         """The workers that run on devices of this process.
 
-        With `workers=` and several processes, `step`, `steps` and `put_batch` also take only their rows:
-        `stream.batch(step, workers=trainer.local_workers)`.
+        With `workers=` alone and several processes, `step`, `steps` and `put_batch` also take only their
+        rows: `stream.batch(step, workers=trainer.local_workers)`.
         """
         return local_workers(self.inner_mesh, self.workers)
 
@@ -482,7 +484,8 @@ class Trainer:
         state, metrics = self._dispatcher.run(
             self.programs, state, batch, leading=leading, on_host=on_host, is_newest=is_newest
         )
-        return state, self._to_user_mesh(metrics)
+        user = self.spec.axes.user
+        return state, metrics if user is None else user.move(metrics)
 
     def _fit_loss_scale(self, state: State) -> State:
         """Only a batch shows that a model casts itself to float16, so a state may lack its scale."""

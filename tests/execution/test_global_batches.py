@@ -511,7 +511,7 @@ def test_an_average_of_the_weights_needs_no_workers():
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"workers": 4, "worker_axis": "data"}, "both say what the workers are"),
+        ({"workers": 2.5, "worker_axis": "data"}, "workers=2.5 is not a number of workers"),
         ({"worker_axis": "batch"}, r"the mesh has the axes \('data', 'model'\)"),
         ({"worker_axis": ("data", "model")}, "expected the name of one mesh axis"),
         ({"reproducible": True}, "reproducible=True needs workers"),

@@ -13,6 +13,7 @@ from jaxdist.adapter.roles import NOTHING, Untrained
 from jaxdist.adapter.split_model import SplitModel, split
 from jaxdist.algorithms.base import Algorithm, MeanUpdate, State, check_real
 from jaxdist.errors import Refused
+from jaxdist.execution.sharding.worker_axis import check_workers
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.arguments import is_train_state
@@ -68,7 +69,7 @@ def check_algorithm(algorithm: Any) -> None:
 
 
 def check_mesh_arguments(mesh: Any, *, workers: Any, worker_axis: Any) -> None:
-    """Rejects a mesh without devices, and two ways of naming the workers at once."""
+    """Rejects a mesh without devices, and workers that are named by anything but an axis and a number."""
     if mesh is not None and not isinstance(mesh, Mesh):
         raise Refused(
             f"mesh is a {type(mesh).__name__}: expected a jax.sharding.Mesh; write "
@@ -78,11 +79,8 @@ def check_mesh_arguments(mesh: Any, *, workers: Any, worker_axis: Any) -> None:
         raise Refused(
             f'worker_axis={worker_axis!r}: expected the name of one mesh axis; write worker_axis="data"'
         )
-    if workers is not None and worker_axis is not None:
-        raise Refused(
-            f"workers={workers} and worker_axis={worker_axis!r} both say what the workers are; leave out "
-            "workers for global batches, or worker_axis for batches [workers, examples, ...]"
-        )
+    if workers is not None:
+        check_workers(workers)
 
 
 def check_needs_no_workers(algorithm: Algorithm, mesh: Mesh, *, reproducible: bool) -> None:
@@ -93,13 +91,13 @@ def check_needs_no_workers(algorithm: Algorithm, mesh: Mesh, *, reproducible: bo
     if not isinstance(update, MeanUpdate) or update.sharded or algorithm.active is not None:
         raise Refused(
             f"{algorithm.name} needs workers here; only jd.all_reduce without a compressor or a reducer "
-            f"does not; write worker_axis={axis!r} to make the slices along that mesh axis the workers, or "
-            "workers=N to simulate N of them"
+            f"does not; write worker_axis={axis!r} to make the slices along that mesh axis the workers, and "
+            "add workers=N for another number of them"
         )
     if reproducible:
         raise Refused(
             "reproducible=True needs workers, because the order of a sum over a sharded batch depends on "
-            "the devices; write workers=N, with batches from jd.data.shard_batch(batch, N)"
+            f"the devices; write worker_axis={axis!r}, workers=N"
         )
 
 

@@ -17,6 +17,11 @@ from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.model_calls import loss_arguments
 from jaxdist.execution.loss_probe import Sample, probe_workers
+from jaxdist.execution.sharding.annotations import Annotations
+from jaxdist.execution.sharding.multiplied_state import (
+    describe_multiplied_state,
+    may_multiply_state,
+)
 from jaxdist.execution.sharding.placement import (
     local_workers,
     spans_all_processes,
@@ -90,6 +95,19 @@ class TrainerChecks:
         if note and note not in self._shown_warnings:
             self._shown_warnings.add(note)
             warnings.warn(note, stacklevel=5)
+
+    def warn_of_multiplied_state(self, params: Params, annotated: Annotations) -> None:
+        """Warns once if the workers along an axis of the user's mesh take much more memory than one."""
+        spec = self._spec
+        user = spec.axes.user
+        if user is None or user.worker_axis is None or not user.has_global_batches:
+            return
+        shardings = program.param_shardings(spec, user.mesh, params, annotated)
+        placed = program.with_shardings(params, shardings)
+        workers = user.mesh, user.worker_axis, spec.workers
+        if may_multiply_state(placed, *workers):
+            state = program.abstract_state(spec, self._mesh, params, annotated)
+            self.warn_once(describe_multiplied_state(state, placed, *workers))
 
     def check_state_once(self, params: Params) -> None:
         """Checks the state that the algorithm makes of these parameters."""

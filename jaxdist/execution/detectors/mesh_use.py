@@ -10,6 +10,7 @@ from jaxdist.adapter.annotations import collect_axes
 from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.loss.batch_axes import resize_shapes, select_examples
 from jaxdist.execution.sharding.batch_layouts import get_layout
+from jaxdist.execution.sharding.worker_axis import count_slices
 from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.table import REARRANGEMENTS, get_primitive_name
 from jaxdist.jaxprs.traversal import is_literal, propagate, walk_equations
@@ -37,7 +38,7 @@ def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
     if user is None or user.worker_axis is None:
         return
     axis = user.worker_axis
-    workers = user.mesh.shape[axis]
+    workers = count_slices(user.inner)
     if workers == 1:
         return
 
@@ -64,8 +65,9 @@ def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
     if is_wrong:
         yield Finding(
             f"{step.trace.name} divides a sum along {axis!r} by the size of that axis in the mesh, but the "
-            f"axis has the size 1 within each worker, so the result is {workers} times too small; write "
-            f"jax.lax.pmean, or divide by jax.lax.axis_size({axis!r}) and not by mesh.shape[{axis!r}]",
+            f"axis has the size {user.slices_per_worker} within each worker, so the result is {workers} "
+            f"times too small; write jax.lax.pmean, or divide by jax.lax.axis_size({axis!r}) and not by "
+            f"mesh.shape[{axis!r}]",
             refusal="worker_sum",
         )
 

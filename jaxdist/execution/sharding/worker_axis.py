@@ -2,7 +2,17 @@
 
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
+from jaxdist.errors import Refused
+from jaxdist.utils.arguments import is_count
 from jaxdist.worker import AXIS
+
+
+def check_workers(workers: object) -> None:
+    """Rejects anything but a positive integer."""
+    if not is_count(workers):
+        raise Refused(
+            f"workers={workers!r} is not a number of workers; write a positive integer, e.g. workers=8"
+        )
 
 
 def count_slices(mesh: Mesh | AbstractMesh) -> int:
