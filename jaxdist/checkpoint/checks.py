@@ -89,6 +89,7 @@ def read_metadata(path: Path) -> dict[str, Any]:
 
 def check_fits(step: int, saved: list[Any], expected: list[Any]) -> None:
     """Rejects a step whose tree, shapes or dtypes differ from the expected ones; names the leaves."""
+    _check_workers(step, saved, expected)
     saved_names = [str(leaf[0]) for leaf in saved]
     expected_names = [str(leaf[0]) for leaf in expected]
     if saved_names != expected_names:
@@ -107,3 +108,20 @@ def check_fits(step: int, saved: list[Any], expected: list[Any]) -> None:
             raise Refused(f"step {step}: {name} has shape {shape}, expected {expected_shape}")
         if dtype != expected_dtype:
             raise Refused(f"step {step}: {name} has dtype {dtype}, expected {expected_dtype}")
+
+
+def _check_workers(step: int, saved: list[Any], expected: list[Any]) -> None:
+    saved_workers = _count_workers(saved)
+    workers = _count_workers(expected)
+    if saved_workers and workers and saved_workers != workers:
+        raise Refused(
+            f"step {step} has the state of {saved_workers} workers, expected {workers}: restore it for a "
+            f"trainer made with workers={saved_workers}, which fits any devices, and continue with that "
+            f"one, or convert the state with jd.resize(state, that_trainer, trainer)"
+        )
+
+
+def _count_workers(leaves: list[Any]) -> int | None:
+    """The length that all leaves of `State.local` have; None if there is no such length."""
+    lengths = {shape[0] if shape else None for name, shape, _ in leaves if name.startswith("local")}
+    return lengths.pop() if len(lengths) == 1 else None

@@ -9,10 +9,9 @@ from typing import Any
 
 import jax
 
-from jaxdist.checkpoint import root_logger
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
-from jaxdist.utils import host_memory
+from jaxdist.utils import host_memory, root_logger
 
 with root_logger.leave_unconfigured():
     import orbax.checkpoint as ocp

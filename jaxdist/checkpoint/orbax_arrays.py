@@ -13,11 +13,11 @@ import jax.numpy as jnp
 from etils import epath
 from jax.sharding import make_single_device_sharding
 
-from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_folders, root_logger
+from jaxdist.checkpoint import chunk_shapes, host_copies, orbax_folders
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
-from jaxdist.utils import host_memory
+from jaxdist.utils import host_memory, root_logger
 from jaxdist.utils.keys import is_key
 
 with root_logger.leave_unconfigured():

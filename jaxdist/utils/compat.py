@@ -115,6 +115,21 @@ def subchunking() -> Any:
 
 
 @_optional(
+    "orbax.checkpoint._src.metadata.tree.InternalTreeMetadata",
+    consequence="Your own checkpoints of Orbax may fail to restore a model that has an nnx.List.",
+)
+def orbax_trees() -> Any:
+    """The module of Orbax that rebuilds a tree from its paths, and the class that stores these paths."""
+    from orbax.checkpoint._src.metadata import tree
+    from orbax.checkpoint._src.tree import utils
+
+    return SimpleNamespace(
+        utils=_require(utils, "from_flattened_with_keypath"),
+        metadata=_require(tree.InternalTreeMetadata, "as_nested_tree", "to_json"),
+    )
+
+
+@_optional(
     "_batch_size or _batch_fn of grain.MapDataset.batch",
     consequence="Each process reads whole batches, and not only the examples of its own workers.",
 )

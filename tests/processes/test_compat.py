@@ -26,6 +26,7 @@ PRIVATE = {
     "compiler": ("jax._src", "compiler"),
     "dce_jaxpr": ("jax.interpreters.partial_eval", "dce_jaxpr"),
     "subchunking": ("orbax.checkpoint._src.arrays", "subchunking"),
+    "orbax_trees": ("orbax.checkpoint._src.metadata.tree", "InternalTreeMetadata"),
     "grain_batching": (
         "grain._src.python.dataset.transformations.batch:BatchMapDataset",
         "_batch_fn",

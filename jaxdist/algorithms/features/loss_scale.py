@@ -39,11 +39,8 @@ class Dtypes:
     names: tuple[tuple[int, str], ...] = ()
 
 
-@dataclass(frozen=True)
-class HiddenKey:
-    """The key of a wrapped state, which adds nothing to the text of a path."""
-
-    name: str = "algorithm"
+class HiddenKey(GetAttrKey):
+    """The key of a wrapped state, which adds nothing to the text of a path. Orbax takes only JAX's keys."""
 
     def __str__(self) -> str:
         return ""
@@ -85,7 +82,7 @@ class WithPrecision:
     def tree_flatten_with_keys(self) -> tuple[list[tuple[Any, Any]], Dtypes]:
         """The children of this node, for JAX."""
         return [
-            (HiddenKey(), self.wrapped),
+            (HiddenKey("algorithm"), self.wrapped),
             (GetAttrKey("loss_scale"), self.loss_scale),
         ], self.dtypes
 

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
+from jaxdist.adapter.orbax_lists import prepare_orbax_for
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.execution import detectors, program
@@ -114,6 +115,7 @@ class TrainerChecks:
         signature = tree_signature(params)
         if signature not in self._checked_params:
             program.check_algorithm_state(self._spec, self._mesh, params)
+            prepare_orbax_for(params)
             self._checked_params.add(signature)
 
     def check_batch(self, batch: PyTree, *, leading: int) -> None:
