@@ -80,6 +80,7 @@ from .execution.evaluator import EvaluationResult as EvaluationResult
 from .execution.execute import execute as execute
 from .execution.loss.mixed_precision import MixedPrecision as MixedPrecision
 from .execution.optax_loop import as_optax as as_optax
+from .execution.optimizer_transfer import Unpacked as Unpacked
 from .execution.options import Execution as Execution
 from .execution.replay import Replay as Replay
 from .execution.resize import resize as resize

@@ -50,7 +50,7 @@ def resize(state: State, before: Trainer, after: Trainer, *, donate: bool = Fals
     workers that have dropped out, and is a median under a robust aggregator. An algorithm without `resize`
     starts again at step 0 from its parameters.
 
-    To change the algorithm, carry over only the parameters: `after.init(before.readout(state))`.
+    To change the algorithm, pass the result of `before.unpack(state)` to `after.init`.
 
     Args:
       state: a state of `before`. A state of W workers can be restored on any number of devices that divides
@@ -113,7 +113,8 @@ def _resize_state(state: State, before: Trainer, after: Trainer, *, donate: bool
     if old != new:
         raise Refused(
             f"before runs {old} and after runs {new}: expected the same algorithm; write "
-            "after.init(before.readout(state)) to keep only the parameters"
+            "after.init(before.readout(state)) to keep only the parameters, or "
+            "after.init(**before.unpack(state)._asdict()) to keep the optimizer's state and the step too"
         )
     if resizing is None:
         return Resized(fresh, PARAMETERS_ONLY)

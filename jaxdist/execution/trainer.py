@@ -22,6 +22,11 @@ from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.loss_probe import Sample
 from jaxdist.execution.loss_scaling import fit_scale
+from jaxdist.execution.optimizer_transfer import (
+    Unpacked,
+    continue_training,
+    read_optimizer_state,
+)
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
 from jaxdist.execution.sent_bytes import TotalBytes
 from jaxdist.execution.sharding import mirrors, sharded_init, state_sharding
@@ -109,8 +114,18 @@ class Trainer:
         return self.programs.step
 
     @under_any_mesh
-    def init(self, params: ModelOrFunction[ModelT], *, share_frozen: bool = False) -> State[ModelT]:
+    def init(
+        self,
+        params: ModelOrFunction[ModelT],
+        *,
+        share_frozen: bool = False,
+        opt_state: PyTree = None,
+        step: int | jax.Array | None = None,
+    ) -> State[ModelT]:
         """The initial state for these parameters, which are copied.
+
+        With `opt_state` and `step`, it continues a training of plain optax, or one from `unpack`. All other
+        state of the algorithm, such as an outer momentum, starts from scratch.
 
         Args:
           params: one model, which is any pytree and may be or contain modules of Flax NNX or Equinox, or a
@@ -119,10 +134,27 @@ class Trainer:
             every parameter. A function that cannot be traced is called in every process.
           share_frozen: use the frozen arrays themselves instead of a copy. Do not change, delete or donate
             them afterwards; `step` does not either.
+          opt_state: a state of the algorithm's inner optimizer, or an `nnx.Optimizer`, with which every
+            worker begins. Its counts continue the schedules. Moments of frozen arrays are dropped.
+          step: the number of steps taken so far, which determines the random keys and the rounds: these end
+            at multiples of the period. None means that of an `nnx.Optimizer`, or else 0.
+
+        Raises:
+          Refused: `opt_state` does not fit the optimizer, or the algorithm has no inner optimizer.
         """
+        state = self._init_from_scratch(params, share_frozen=share_frozen)
+        if opt_state is None and step is None:
+            return state
+
+        self._checks.check_close("opt_state and step", (opt_state, step))
+        model = jax.eval_shape(self.programs.restart_at, state)
+        return continue_training(
+            self.spec, self.inner_mesh, state, model, opt_state=opt_state, step=step
+        )
+
+    def _init_from_scratch(self, params: Any, *, share_frozen: bool) -> State:
         if is_function(params):
-            make: Any = params
-            params = sharded_init.build_or_trace_params(make, self.spec.untrained, self.spec.axes)
+            params = sharded_init.build_or_trace_params(params, self.spec.untrained, self.spec.axes)
         self._take_mesh_of(params)
         if share_frozen and frozen.has_frozen_arrays(
             sharded_init.param_shapes(params, self.spec.untrained)
@@ -357,6 +389,32 @@ class Trainer:
         model = self.programs.full_readout(state)
         if not share_frozen:
             model = frozen.copy_frozen(model)
+        return self._give_model(model, state)
+
+    @under_any_mesh
+    def unpack(self, state: State[ModelT], *, like: PyTree = None) -> Unpacked[ModelT]:
+        """The parameters, the optimizer's state and the step, to continue without this trainer.
+
+        Plain optax continues from them, and so does any algorithm with the same inner optimizer:
+        `other.init(params, opt_state=opt_state, step=step)`. The models and the moments of the workers are
+        combined as for the readout, but the parameters are those that are trained, and not their EMA. All
+        other state of the algorithm is left behind.
+
+        Args:
+          state: the current state; not donated.
+          like: an optimizer state or an `nnx.Optimizer`, or its shapes, whose containers and dtypes the
+            result gets. None means those in which the algorithm has it.
+        """
+        checks.check_state(state)
+        params = self.programs.full_restart_at(state)
+        self._adopt_layouts(state)
+        opt_state = read_optimizer_state(
+            self.spec, self.inner_mesh, self._move_step_back(state), params, like=like
+        )
+        return Unpacked(self._give_model(params, state), opt_state, int(state.step))
+
+    def _give_model(self, model: Params, state: State) -> Any:
+        """A split model from a state in the user's type, on the user's mesh."""
         if self.spec.axes.user is not None:
             self._adopt_layouts(state)
             model = self.spec.axes.user.move_model(model, self.spec.axes.layouts)

@@ -78,10 +78,13 @@ def with_all_steps(composed: Algorithm) -> Algorithm:
     """A result of `compose` whose models also have the steps of an open round, at the cost of a message."""
     readout: Callable[..., Params] = composed.readout
     evaluated_at: Callable[..., Params] | None = composed.evaluated_at
+    restart_at: Callable[..., Params] | None = composed.restart_at
     assert evaluated_at is not None, "see compose"
+    assert restart_at is not None, "see compose"
     return composed._replace(
         readout=partial(readout, has_all_steps=True),
         evaluated_at=partial(evaluated_at, has_all_steps=True),
+        restart_at=partial(restart_at, has_all_steps=True),
     )
 
 
@@ -105,7 +108,7 @@ def _check_privacy_support(algorithm: Algorithm, state: State) -> None:
     if len(privacy.bounds(trusted)) == len(privacy.bounds(state)):
         return
 
-    for part in _innermost(state):
+    for part in get_innermost(state):
         module = type(part).__module__
         if module.startswith("jaxdist.") and module != privacy.__name__:
             privacy.refuse_private(algorithm.name, state)
@@ -120,7 +123,7 @@ def _supports_privacy(node: object) -> bool:
     return getattr(type(node), "supports_privacy", False) is True
 
 
-def _innermost(state: State) -> list[Any]:
+def get_innermost(state: State) -> list[Any]:
     """The shared and the local state inside all wrappers."""
     parts = [state.shared, state.local]
     while any(hasattr(x, "algorithm") for x in parts):
@@ -129,7 +132,7 @@ def _innermost(state: State) -> list[Any]:
 
 
 def _is_federated(state: State) -> bool:
-    return isinstance(_innermost(state)[0], FederatedShared)
+    return isinstance(get_innermost(state)[0], FederatedShared)
 
 
 def _unwrap(state: State) -> State:
@@ -202,6 +205,9 @@ def _readout(
         else:
             restart_at = algorithm.restart_at or algorithm.readout
             trained = restart_at(_unwrap(state))
+            if has_all_steps:
+                without_ema = algorithm._replace(features=algorithm.features._replace(decay=None))
+                trained = add_open_round(without_ema, trained, _unwrap(state))
 
         if personal.find_part(state) is not None:
             heads = personal.aggregate(algorithm, partition.inner_state(state), is_deployed)
