@@ -42,13 +42,15 @@ def run(
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import check_private_length
     from jaxdist.run.loop.watched_metric import check_plateau
+    from jaxdist.run.mesh_layout import read_workers
     from jaxdist.run.privacy.planning import fill_in_clip_norm
     from jaxdist.run.privacy.preview import list_remarks, preview_statement
     from jaxdist.run.sites.hook import describe_start
     from jaxdist.storage.stored_run import StoredRun
 
     data_version = config_file.read_data_version(workdir) if workdir else None
-    made = config_file.read(config, arguments, data_version=data_version)
+    workers = read_workers(workdir) if workdir else None
+    made = config_file.read(config, arguments, data_version=data_version, workers=workers)
     made = config_file.with_inputs_of(made, workdir) if workdir else made
     made = fill_in_clip_norm(made)
     planned = made.experiment

@@ -121,6 +121,7 @@ def _train_joined(
     from jaxdist.run.experiment import get_best_metric
     from jaxdist.run.identity import handshake
     from jaxdist.run.loop.overwrite import choose_resume
+    from jaxdist.run.mesh_layout import read_workers
     from jaxdist.run.restore import warm_start
 
     handshake.compare_processes("start", handshake.facts_of_process)
@@ -129,11 +130,12 @@ def _train_joined(
     log = (lambda line: terminal.print_line(line, sys.stdout)) if first else lambda line: None
     resume = choose_resume(for_this_attempt(resume), log)
     data_version = config_file.read_data_version(folder, resume)
+    workers = read_workers(folder, resume)
     with point_to_changelog(folder):
-        config = config_file.read(path, arguments, data_version=data_version)
+        config = config_file.read(path, arguments, data_version=data_version, workers=workers)
     data_version = data_version or config_file.read_earlier_version(config.experiment)
     if data_version not in (None, config.data_version):
-        config = config_file.read(path, arguments, data_version=data_version)
+        config = config_file.read(path, arguments, data_version=data_version, workers=workers)
     handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     if first:
         experiment = config.experiment

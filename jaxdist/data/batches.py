@@ -60,6 +60,20 @@ def shard_batch(batch: PyTree, workers: int, *, batch_axes: PyTree = 0) -> PyTre
     return structure.unflatten(map(shard, leaves, axes))
 
 
+def join_batch(batch: PyTree, *, batch_axes: PyTree = 0) -> PyTree:
+    """Undoes `shard_batch`.
+
+    >>> join_batch(np.zeros((2, 5, 4)), batch_axes=1).shape
+    (5, 8)
+    """
+
+    def join(leaf: Any, axis: int | None) -> Any:
+        return leaf[0] if axis is None else np.concatenate(leaf, axis)
+
+    leaves, structure = jax.tree.flatten(batch)
+    return structure.unflatten(map(join, leaves, resolve_axes(batch_axes, batch, leading=1)))
+
+
 def convert_tensors(batch: PyTree) -> PyTree:
     """Converts tensors and lists of numbers to NumPy arrays, and mappings that are no pytrees to dicts.
 

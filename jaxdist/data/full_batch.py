@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.uneven import deal
 
 
@@ -42,6 +43,7 @@ class FullBatch:
         """The number of workers."""
         return len(self.shards)
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> dict[str, Any]:

@@ -6,6 +6,7 @@ from typing import Any
 
 import jax
 
+from jaxdist.data.global_streams import has_global_batches
 from jaxdist.errors import Refused
 from jaxdist.storage.file_versions import FileVersion
 from jaxdist.utils.arguments import check_count
@@ -35,6 +36,11 @@ class ProcessLocal:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "workers", check_count("workers", self.workers))
+        if has_global_batches(self.stream):
+            raise Refused(
+                "ProcessLocal got a stream of global batches: expected one for the workers of this process; "
+                "write jd.data.Stream(examples, shards, ...), or workers=N in the call of the adapter"
+            )
 
     @property
     def has_state(self) -> bool:

@@ -8,6 +8,7 @@ import numpy as np
 
 from jaxdist.data import split
 from jaxdist.data.randomness import generator
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
@@ -43,6 +44,7 @@ class RecordStream:
         """The records of a worker in a step."""
         return self.order.batch_size
 
+    @notes_batches
     def batch(self, step: int, *, workers: Sequence[int] | None = None) -> PyTree:
         """The batch of one step, leaves `[workers, batch_size, ...]`; see `jd.data.Stream.batch`."""
         chosen = range(self.workers) if workers is None else workers

@@ -1,15 +1,19 @@
-"""Infinite streams of batches for all workers, as pure functions of the seed and the step."""
+"""Infinite streams of batches from arrays, as pure functions of the seed and the step."""
 
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
 
 import jax
 import numpy as np
 
 from jaxdist import limits
 from jaxdist.data import aligned_arrays
+from jaxdist.data.global_streams import DividedBatches, check_no_workers, count_worker_examples
 from jaxdist.data.randomness import generator
+from jaxdist.data.served_batches import note_batch
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
@@ -17,20 +21,23 @@ from jaxdist.utils.arguments import is_count
 
 @dataclass(frozen=True, eq=False)
 class Stream:
-    """Each worker iterates over its own shard, reshuffled in every epoch, without end.
+    """Iterates over some examples in batches, reshuffled in every epoch, without end.
 
-    Worker w visits its examples in the order p(w, 0), p(w, 1), ..., where p(w, e) is a permutation of its
-    shard that depends only on the seed, w and e. Its batch at step t has the entries from t * batch_size to
-    (t + 1) * batch_size - 1 of this infinite sequence. So each epoch contains every example exactly once,
-    batches continue across epochs, and a run resumes from its step number. Shards may differ in size: each
-    worker has its own epochs.
+    Each epoch is a permutation that depends only on the seed and the epoch. The batch of step t has the
+    entries from t * batch_size to (t + 1) * batch_size - 1 of this infinite sequence. So each epoch contains
+    every example exactly once, batches continue across epochs, and a run resumes from its step number.
+
+    Without `shards` the batches are global, with leaves `[batch_size, ...]`. With `shards` each worker
+    iterates over its own shard in this way, and the leaves are `[workers, batch_size, ...]`, as a trainer
+    with `workers=N` takes them. Shards may differ in size: each worker has its own epochs.
 
     Args:
       examples: arrays by name, or any pytree of arrays, all with the same leading axis [examples, ...]. Keep
         them small (uint8 images, int32 labels), and normalize on the device. A list of numbers or of file
         names counts as an array.
-      shards: for each worker an array of indices into the examples, for instance from `split.iid`.
-      batch_size: the number of examples per worker and step. It may exceed the size of a shard.
+      shards: for each worker an array of indices into the examples, for instance from `split.dirichlet`.
+      batch_size: the number of examples in a step; with `shards`, those of each worker. It may exceed the
+        size of a shard.
       seed: the same seed gives the same batches.
       visit: `visit(step)` -> the shard that each worker uses at that step, for more shards (clients) than
         workers: with `drawn = jd.cohort(len(shards), workers, seed)`, write `visit=lambda step: drawn(step //
@@ -40,6 +47,9 @@ class Stream:
         secret, so that the order of the examples reveals nothing.
 
     Example:
+      >>> Stream({"x": np.zeros((1000, 3))}, batch_size=128).batch(0)["x"].shape
+      (128, 3)
+
       Two workers with five examples each. In five steps with batches of two, each example is seen twice.
 
       >>> shards = [np.arange(5), np.arange(5, 10)]
@@ -53,9 +63,9 @@ class Stream:
     """
 
     examples: PyTree
-    shards: Sequence[np.ndarray]
+    shards: Sequence[np.ndarray] = ()
     batch_size: int = field(kw_only=True)
-    seed: int = field(kw_only=True)
+    seed: int = field(default=0, kw_only=True)
     visit: Callable[[int], Sequence[int] | np.ndarray] | None = field(default=None, kw_only=True)
     is_iid: bool = field(default=False, kw_only=True)
     # A cache of each shard's latest two permutations, because a batch may span two epochs. Drawing a
@@ -67,41 +77,41 @@ class Stream:
     def __post_init__(self) -> None:
         arrays = convert_examples(self.examples)
         count = _count(arrays)
-        if not len(self.shards):
-            raise Refused("shards is empty: expected one for each worker; write split.iid(...)")
+        if not count and not len(self.shards):
+            raise Refused("the arrays of the stream have no examples: expected one or more")
+        if self.visit is not None and not len(self.shards):
+            raise Refused("visit= chooses among shards, and there are none; write split.iid(...)")
         if not is_count(self.batch_size):
             raise Refused(
-                f"batch_size={self.batch_size!r}: expected one or more examples for each worker and "
+                f"batch_size={self.batch_size!r}: expected one or more examples in each "
                 "step; write batch_size=32"
             )
         generator(self.seed)  # rejects an invalid seed now, not at the first batch
         shards = tuple(_shard(shard, worker, count) for worker, shard in enumerate(self.shards))
         if self.batch_size > count:  # a batch of all examples is allowed at any size
-            limits.check(
-                limits.BATCH, int(self.batch_size) * self.workers, "the batch of all workers"
-            )
+            total = int(self.batch_size) * (self.workers or 1)
+            limits.check(limits.BATCH, total, "the batch of all workers")
         # The dataclass is frozen.
         object.__setattr__(self, "examples", arrays)
         object.__setattr__(self, "shards", shards)
         object.__setattr__(self, "batch_size", int(self.batch_size))
-        object.__setattr__(self, "_orders", [{} for _ in shards])
+        object.__setattr__(self, "_orders", [{} for _ in range(len(shards) or 1)])
 
     @property
-    def workers(self) -> int:
-        """The number of workers."""
-        return len(self.shards if self.visit is None else self.visit(0))
+    def workers(self) -> int | Any:
+        """The number of workers; None if the batches are global."""
+        return len(self.shards if self.visit is None else self.visit(0)) or None
 
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> PyTree:
-        """The batch of one step: leaves [workers, batch_size, ...].
+        """The batch of one step: leaves [batch_size, ...], or with shards [workers, batch_size, ...].
 
         Args:
           step: zero or more, in any order.
           workers: the workers whose rows to load, for a process that feeds only its own devices; None loads
             all. The rows of a worker are the same in both cases.
-          examples: which examples of each of these workers to load, where a worker spans several processes;
-            None loads all.
+          examples: which examples of the global batch, or of each of these workers, to load; None loads all.
         """
         batches = self.batches(step, 1, workers=workers, examples=examples)
         return jax.tree.map(lambda leaf: leaf[0], batches)
@@ -114,9 +124,11 @@ class Stream:
         workers: Sequence[int] | None = None,
         examples: slice | None = None,
     ) -> PyTree:
-        """The batches of `count` steps from `start`: leaves [count, workers, batch_size, ...]."""
+        """The batches of `count` steps from `start`: those of `batch`, stacked."""
         rows = self.indices(start, count, workers=workers)[..., examples or slice(None)]
-        return jax.tree.map(lambda array: aligned_arrays.take(array, rows), self.examples)
+        batches = jax.tree.map(lambda array: aligned_arrays.take(array, rows), self.examples)
+        note_batch(self, batches, leading=1)
+        return batches
 
     def iterate(self, *, start: int = 0) -> Iterator[PyTree]:
         """An infinite iterator from step `start` on; resume with `start=int(state.step)`."""
@@ -131,11 +143,19 @@ class Stream:
     def indices(
         self, start: int, count: int, *, workers: Sequence[int] | None = None
     ) -> np.ndarray:
-        """The indices of the examples in some batches: integers [count, workers, batch_size]."""
+        """The indices of the examples in some batches: integers [count, (workers,) batch_size]."""
         if start < 0 or count < 1:
             raise Refused(
                 f"start={start} and count={count}: expected a step of at least 0 and one or more "
                 "batches; write stream.batches(0, 10)"
+            )
+        return self._find_indices(start, count, workers)
+
+    def _find_indices(self, start: int, count: int, workers: Sequence[int] | None) -> np.ndarray:
+        if self.workers is None:
+            check_no_workers(workers)
+            return self._walk(0, start * self.batch_size, count * self.batch_size).reshape(
+                count, -1
             )
         if self.visit is not None:
             steps = range(start, start + count)
@@ -155,7 +175,7 @@ class Stream:
 
     def _walk(self, worker: int, first: int, size: int) -> np.ndarray:
         """Entries `first` to `first + size - 1` of a shard's infinite sequence."""
-        epoch, begin = divmod(first, len(self.shards[worker]))
+        epoch, begin = divmod(first, len(self._get_shard(worker)))
         pieces = []
         while size > 0:
             piece = self._order(worker, epoch)[begin : begin + size]
@@ -169,12 +189,50 @@ class Stream:
         recent = self._orders[worker]
         order = recent.get(epoch)
         if order is None:
-            order = generator(self.seed, worker, epoch).permutation(self.shards[worker])
+            order = generator(self.seed, worker, epoch).permutation(self._get_shard(worker))
             # Safe without a lock: another thread would compute the same order.
             for old in list(recent)[:-1]:
                 recent.pop(old, None)
             recent[epoch] = order
         return order
+
+    def _get_shard(self, worker: int) -> np.ndarray:
+        return self.shards[worker] if len(self.shards) else self._all_examples
+
+    @cached_property
+    def _all_examples(self) -> np.ndarray:
+        return np.arange(_count(self.examples))
+
+    def _divide(self, workers: int, batch_axes: PyTree) -> Any:
+        if batch_axes != 0:
+            return DividedBatches(self, workers, batch_axes)
+        batch_size = count_worker_examples(self.batch_size, workers)
+        return DividedStream(
+            self.examples,
+            [self._all_examples],
+            batch_size=batch_size,
+            seed=self.seed,
+            parts=workers,
+        )
+
+
+@dataclass(frozen=True, eq=False)
+class DividedStream(Stream):
+    """The global batches of one shard, of which each worker gets `batch_size` consecutive rows."""
+
+    parts: int = field(kw_only=True)
+
+    _returns_new_arrays = True
+
+    @property
+    def workers(self) -> int:
+        """The number of workers."""
+        return self.parts
+
+    def _find_indices(self, start: int, count: int, workers: Sequence[int] | None) -> np.ndarray:
+        size = self.parts * self.batch_size
+        rows = self._walk(0, start * size, count * size).reshape(count, self.parts, -1)
+        return rows if workers is None else rows[:, list(workers)]
 
 
 def convert_examples(examples: PyTree) -> PyTree:

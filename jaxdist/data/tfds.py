@@ -135,7 +135,7 @@ def stream(
     split: Any,
     function: Callable[[Any, np.random.Generator], Any],
     *,
-    workers: int,
+    workers: int | None = None,
     batch_size: int,
     seed: int = 0,
     decoders: Any = None,
@@ -152,8 +152,8 @@ def stream(
       split: see `load`.
       function: `function(example, rng)` turns an example, as `data_source` returns it, into arrays of fixed
         shapes. It runs in a process on each core; see `jd.data.map_examples`.
-      workers: the number of workers.
-      batch_size: examples per worker and step.
+      workers: the number of workers, for batches `[workers, examples, ...]`. None gives global batches.
+      batch_size: the examples of a step; with `workers`, those of each worker.
       seed: the seed of the order and of `rng`.
       decoders: TFDS decoders, to leave some features encoded.
       data_dir: see `load`.
@@ -166,18 +166,20 @@ def stream(
     Raises:
       Refused: see `load`.
     """
-    from jaxdist.data.tfds_reading.example_stream import ExampleStream  # it imports JAX
+    from jaxdist.data.global_streams import GlobalBatches  # These import JAX.
+    from jaxdist.data.tfds_reading.example_stream import ExampleStream
 
     path = find(name, data_dir=data_dir)
     source = open_split(path, name, split, decoders=decoders, streaming=True)
     batches = StreamedBatches(
         source.data_source,
-        workers=workers,
+        workers=1 if workers is None else workers,
         batch_size=batch_size,
         seed=seed,
         open_shards=open_shards,
     )
-    return ExampleStream(source, batches, function, seed=seed)
+    examples = ExampleStream(source, batches, function, seed=seed)
+    return GlobalBatches(examples) if workers is None else examples
 
 
 def warn_of_overlap(

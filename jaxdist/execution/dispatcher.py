@@ -90,7 +90,7 @@ class StepDispatcher:
     def _keep_to_one_mesh(self, step: Step) -> Step:
         """Moves the step number around a program that must not name the user's explicit mesh."""
         user = self._spec.axes.user
-        if user is None or user.is_inner or not user.mesh.explicit_axes:
+        if user is None or user.is_inner or not user.gets_step:
             return step
 
         def call(state: State, batch: PyTree) -> tuple[State, Metrics]:

@@ -301,7 +301,7 @@ def _flag_finite(
 def _loss_arguments(spec: StepSpec, state: State, batch: PyTree) -> tuple[Weights, Inputs]:
     weights = Weights(gradient_point(spec, state), partition.get_frozen_arrays(state))
     step = state.step if spec.traced.takes_step else None
-    mutable = partition.read_mutable_tree(state, keeps_streams=not spec.axes.is_mapped)
+    mutable = partition.read_mutable_tree(state, keeps_streams=spec.axes.is_plain)
     layout = partition.get_model_layout(state)
     dtypes = get_dtypes(state)
     return weights, Inputs(batch, mutable, layout, step, dtypes=dtypes if dtypes.names else None)

@@ -265,7 +265,7 @@ class Trainer:
           params: as for `init`, or `jax.ShapeDtypeStruct`.
         """
         if is_function(params):
-            with jax.set_mesh(self.mesh):
+            with jax.set_mesh(self.spec.axes.mesh_of_model):
                 params = sharded_init.trace_params(params, self.spec.untrained, self.spec.axes)
         self._take_mesh_of(params)
         if isinstance(params, TracedParams):
@@ -543,7 +543,7 @@ class Trainer:
             self.programs, state, batch, leading=leading, on_host=on_host, is_newest=is_newest
         )
         user = self.spec.axes.user
-        return state, metrics if user is None else user.move(metrics)
+        return state, user.move(metrics) if user and user.gets_results else metrics
 
     def _fit_loss_scale(self, state: State) -> State:
         """Only a batch shows that a model casts itself to float16, so a state may lack its scale."""

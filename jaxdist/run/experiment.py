@@ -13,17 +13,19 @@ from jax.sharding import Mesh
 from jaxdist import limits
 from jaxdist.algorithms.base import Algorithm
 from jaxdist.checkpoint.retention import Keep, check_keep
+from jaxdist.data.global_streams import has_global_batches
 from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.stream import Stream
 from jaxdist.dp_sgd.settings import DPSGD
 from jaxdist.errors import Refused
-from jaxdist.execution.checks.arguments import check_metric_switches
+from jaxdist.execution.checks.arguments import check_mesh_arguments, check_metric_switches
 from jaxdist.execution.execute import build_trainer
 from jaxdist.execution.idle_devices import describe_idle_devices
 from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding.placement import check_integers
 from jaxdist.execution.sharding.sharded_init import param_shapes, trace_params
 from jaxdist.execution.sharding.state_sharding import devices_per_worker
+from jaxdist.execution.sharding.user_mesh import UserMesh
 from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.callback import Callback, check_callbacks
@@ -33,12 +35,14 @@ from jaxdist.run.early_stopping import Stop, fill_in_metric, get_settings
 from jaxdist.run.evaluation.metric_checks import check_evaluations, directions
 from jaxdist.run.metrics.schedules import check_schedules
 from jaxdist.run.plateau import Plateau
+from jaxdist.run.user_layout import UserLayout
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.sites.settings import Joint
 from jaxdist.storage import metric_records
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import ModelT, Schedule
+from jaxdist.utils import any_mesh
 from jaxdist.utils.arguments import check_count, check_period, check_seed, is_count
 
 DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
@@ -52,7 +56,13 @@ class Experiment(Generic[ModelT]):
       algorithm: the distributed algorithm.
       task: data, model, loss and evaluations.
       steps: the number of training steps.
-      workers: the number of workers.
+      workers: the number of workers. Without it, the run is that of `jd.execute` on global batches: plain
+        data parallelism, or one worker for each slice along `worker_axis`. A stream with an axis of workers
+        gives their number itself. Without `worker_axis`, workers are simulated, and no mesh is used.
+      worker_axis: the mesh axis whose slices are the workers; see `jd.execute`. A run that resumes on other
+        devices keeps its number of workers.
+      mesh: the devices. None means the mesh that is set when the experiment is made, or when it is
+        trained, or else all devices.
       seed: the seed of the initial parameters and of the keys in each step.
       evaluate_every: steps between two evaluations, unless an evaluation has its own `every`. There is always
         one after the last step.
@@ -87,22 +97,29 @@ class Experiment(Generic[ModelT]):
       evaluate_workers: whether evaluations also measure the workers' own models, for `NAME/worst_METRIC`.
         False measures only the readout, which is the global or averaged model.
       plateau: lowers the learning rate when the metric of `keep.best` stalls: `jd.Plateau(patience=3)`.
+      user_layout: set by the run, when it has translated `mesh` and `worker_axis`.
 
     Raises:
       Refused: a number is not positive, the stream has another number of workers, or a field has the wrong
         type.
 
     Example:
-      >>> import jaxdist as jd, optax
-      >>> experiment = jd.Experiment(
-      ...     algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(4), steps=100, workers=4
+      >>> import jaxdist as jd, numpy as np, optax
+      >>> task = jd.tasks.Task(
+      ...     init=lambda key: np.zeros(3, np.float32),
+      ...     loss_fn=lambda params, x: ((x @ params - 1) ** 2).mean(),
+      ...     stream=jd.data.Stream(np.eye(3, dtype=np.float32), batch_size=64),
       ... )
+      >>> experiment = jd.Experiment(algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=100)
     """
 
     algorithm: Algorithm
     task: Task[ModelT]
     steps: int
-    workers: int
+    # Any stands for None, which the run replaces before anything else reads it.
+    workers: int | Any = None
+    worker_axis: str | None = None
+    mesh: Mesh | None = None
     seed: int = 0
     evaluate_every: int = 100
     save_every: int = 200
@@ -121,23 +138,22 @@ class Experiment(Generic[ModelT]):
     privacy: DPSGD | None = None
     evaluate_workers: bool = True
     plateau: Plateau | None = None
+    user_layout: UserLayout | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
-        for name in ("steps", "workers", "evaluate_every", "save_every"):
+        for name in ("steps", "evaluate_every", "save_every"):
             self._set(name, check_period(name, getattr(self, name)))
-        for name in ("report_every", "steps_per_call"):
+        for name in ("workers", "report_every", "steps_per_call"):
             if getattr(self, name) is not None:
                 self._set(name, check_period(name, getattr(self, name)))
-        limits.check(limits.WORKERS, self.workers, "the experiment")
+        limits.check(limits.WORKERS, self.workers or 1, "the experiment")
         limits.check(limits.STEPS, self.steps, "the experiment")
         self._set("seed", check_seed(self.seed, bits=32))
         self._set("callbacks", check_callbacks(self.callbacks))
         check_task(self.task)
-        if self.task.stream.workers != self.workers:
-            raise Refused(
-                f"the stream has {self.task.stream.workers} workers and workers={self.workers}: "
-                f"expected the same number; write split.iid(labels, {self.workers}, seed=0)"
-            )
+        _check_workers(self)
+        if self.needs_mesh:
+            self._set("mesh", any_mesh.find_callers_mesh())
         check_evaluations(self.task.evaluations)
         if not isinstance(self.execution, Execution):
             raise Refused(
@@ -146,17 +162,19 @@ class Experiment(Generic[ModelT]):
             )
         how = self.execution
         check_metric_switches(learning_rate=how.learning_rate, gradient_norm=how.gradient_norm)
-        if self.joint is not None:
+        # The other checks are repeated when the run has given the experiment its workers.
+        has_workers = self.workers is not None and not has_global_batches(self.task.stream)
+        if self.joint is not None and has_workers:
             from jaxdist.sites.checks import check_joint
 
             check_joint(
                 self.joint,
                 self.algorithm,
                 steps=self.steps,
-                workers=self.workers,
+                workers=self.task.stream.workers,
                 clock=self.execution.clock,
             )
-        if len(self.task.worker_weights):
+        if len(self.task.worker_weights) and has_workers:
             _check_worker_weights(self)
         if self.steps_per_call is not None:
             _check_steps_per_call(self.steps_per_call, intervals(self))
@@ -167,12 +185,43 @@ class Experiment(Generic[ModelT]):
         _check_watched(self)
         if self.plateau is not None:
             _check_plateau(self)
-        if self.privacy is not None:
+        if self.privacy is not None and has_workers:
             check_privacy(self)
             self._set("task", hide_private_lines(self.task))
 
+    @property
+    def needs_mesh(self) -> bool:
+        """Whether the experiment has no mesh, and would use one that is set."""
+        is_plain = self.workers is None and has_global_batches(self.task.stream)
+        return self.mesh is None and (is_plain or self.worker_axis is not None)
+
     def _set(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)  # the dataclass is frozen
+
+
+def _check_workers(experiment: Experiment) -> None:
+    """Rejects arguments that disagree about the workers."""
+    stream = experiment.task.stream
+    workers = experiment.workers or getattr(stream, "workers", None)
+    check_mesh_arguments(experiment.mesh, workers=workers, worker_axis=experiment.worker_axis)
+    if workers is None:
+        return
+    if experiment.worker_axis is None and experiment.mesh is not None:
+        raise Refused(
+            f"mesh= with {workers} workers needs the axis that separates them; write "
+            f"worker_axis={experiment.mesh.axis_names[0]!r}"
+        )
+    if experiment.worker_axis is None and not hasattr(stream, "workers"):
+        raise Refused(
+            f"workers={workers}, and the stream, {type(stream).__name__}, lacks workers: give it the "
+            f"attribute workers = {workers} if its batches are [workers, examples, ...], or None if they "
+            "are global"
+        )
+    if getattr(stream, "workers", None) not in (None, workers):
+        raise Refused(
+            f"the stream has {stream.workers} workers and workers={workers}: "
+            f"expected the same number; write split.iid(labels, {workers}, seed=0)"
+        )
 
 
 def _check_worker_weights(experiment: Experiment) -> None:
@@ -276,6 +325,7 @@ def trainer_of(
     clipping = None
     if experiment.privacy is not None:
         clipping = (get_clip_norm(experiment), records_of(experiment.task.stream).order.batch_size)
+    user = find_user_mesh(experiment)
     algorithm = experiment.algorithm
     # Only the end of a round has the model of all sites, and the one that a privacy statement is about.
     if experiment.privacy is not None or experiment.joint is not None:
@@ -296,6 +346,8 @@ def trainer_of(
         first=first_worker(experiment),
         clipping=clipping,
         is_of_run=True,
+        user=user if user is not None and user.inner == mesh else None,
+        run_form=experiment.user_layout.form if experiment.user_layout else "workers",
     )
 
 
@@ -311,6 +363,10 @@ def include_open_round(trainer: Trainer) -> Trainer:
 
 def make_experiment_mesh(experiment: Experiment, devices: Sequence[Any] | None = None) -> Mesh:
     """The mesh on which an experiment runs with some devices; None means all."""
+    user = find_user_mesh(experiment)
+    if user is not None and devices is None:
+        return user.inner
+
     stream = experiment.task.stream
     return experiment.execution.make_mesh(
         experiment.workers,
@@ -318,6 +374,12 @@ def make_experiment_mesh(experiment: Experiment, devices: Sequence[Any] | None =
         by_process=isinstance(stream, ProcessLocal),
         batch_size=get_batch_size(stream),
     )
+
+
+def find_user_mesh(experiment: Experiment) -> UserMesh | None:
+    """The user's own mesh with its translation, if the experiment has one."""
+    layout = experiment.user_layout
+    return layout.translate(experiment.workers) if layout and layout.mesh is not None else None
 
 
 def describe_unused_devices(experiment: Experiment, mesh: Mesh) -> str:
@@ -442,12 +504,15 @@ def initializer(experiment: Experiment) -> Callable[[], Any]:
 
 def axes_of(experiment: Experiment) -> WorkerAxes:
     """The mesh axes over which one worker is sharded, for functions that are only traced."""
+    user = find_user_mesh(experiment)
+    if user is not None:
+        return WorkerAxes.of_mesh(user.inner, user=user)
     return WorkerAxes(tuple(name for name, _ in experiment.execution.model_axes))
 
 
 def model_shapes(experiment: Experiment) -> Any:
     """The shapes of an experiment's split model. The model is traced and not built, if possible."""
     untrained = experiment.task.untrained
-    return param_shapes(
-        trace_params(initializer(experiment), untrained, axes_of(experiment)), untrained
-    )
+    axes = axes_of(experiment)
+    with axes.set_user_mesh():
+        return param_shapes(trace_params(initializer(experiment), untrained, axes), untrained)

@@ -17,6 +17,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
+from jaxdist.run.mesh_layout import lay_out, read_workers
 from jaxdist.run.record import run_folder, signatures
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
@@ -179,7 +180,8 @@ def _read_experiment(
         )
 
     task = restore_task(experiment.task, config_file.read_data_version(folder))
-    return experiment if task is experiment.task else dataclasses.replace(experiment, task=task)
+    experiment = dataclasses.replace(experiment, task=task)
+    return lay_out(experiment, recorded_workers=read_workers(folder))
 
 
 def _read_config(folder: Path, record: dict[str, Any], config: str | None, log: Log) -> Experiment:

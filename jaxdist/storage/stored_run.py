@@ -83,6 +83,16 @@ class StoredRun:
         return self._get_dict(run_files.FIELDS)
 
     @property
+    def workers(self) -> int | None:
+        """The number of workers, at a site that of its own; None if it is unknown, or the run is replaced."""
+        is_known = has_fields(self.fields, {"workers": int})
+        return (
+            self.fields["workers"]
+            if is_known and not self.record.get(run_files.OVERWRITTEN)
+            else None
+        )
+
+    @property
     def fingerprint(self) -> dict[str, Any]:
         """The digests of what the run computes; empty up to release 0.2.0."""
         return self._get_dict(run_files.FINGERPRINT)

@@ -16,15 +16,13 @@ Direction = Literal["higher", "lower"]
 
 
 class Stream(Protocol):
-    """The batches of all workers: `jd.data.Stream`, or any object with this interface."""
+    """The batches of a run: `jd.data.Stream`, or any object with this method.
 
-    @property
-    def workers(self) -> int:
-        """The number of workers."""
-        ...
+    The batches are global, unless the object has the number of workers as its attribute `workers`.
+    """
 
     def batch(self, step: int) -> Any:
-        """The batch of a step, leaves `[workers, ...]`; the same at every call."""
+        """The batch of a step, leaves `[examples, ...]` or `[workers, ...]`; the same at every call."""
         ...
 
 
@@ -142,7 +140,7 @@ class Task(NamedTuple, Generic[ModelT]):
       loss_fn: `loss_fn(params, batch, key) -> (loss, aux)`, see `jd.execute`. Every number in aux is recorded
         under its name, nested ones as `heads.left`. A name that is already taken (`step`, `seconds`, a metric
         of an evaluation) is recorded as `aux.NAME`.
-      stream: the batches of all workers, a pure function of the step, for example a `jd.data.Stream`.
+      stream: the batches, a pure function of the step, for example a `jd.data.Stream`.
       evaluations: by name: the metrics of `{"test": evaluation}` are recorded as `test/accuracy` and
         `test/worst_accuracy`.
       mutable: the arrays that the loss updates, such as `batch_stats`; see `jd.execute`.
@@ -152,7 +150,7 @@ class Task(NamedTuple, Generic[ModelT]):
       example: inputs for `predict`, leaves `[examples, ...]`, or their shapes.
 
     Advanced attributes:
-      check: `check(batch)` raises `jd.Refused` if the first batch, leaves `[workers, ...]`, is not fit for
+      check: `check(batch)` raises `jd.Refused` if the first batch of the stream is not fit for
         training. It is called before anything is compiled. None accepts any numbers, also missing ones that
         the loss masks, except under DP-SGD. `jd.data.check_batch` rejects those.
       samples: `samples(params, key)` -> a dict of samples, generated from the readout at the end of a run and
@@ -215,14 +213,14 @@ class Task(NamedTuple, Generic[ModelT]):
       >>> task = jd.tasks.Task(
       ...     init=lambda key: jnp.zeros(()),
       ...     loss_fn=lambda params, batch, key: (errors(params, batch)["error"].mean(), {}),
-      ...     stream=jd.data.Stream(points, jd.data.split.iid(64, 4, seed=0), batch_size=8, seed=0),
+      ...     stream=jd.data.Stream(points, batch_size=32),
       ...     evaluations={"train": jd.tasks.evaluation.mean(errors, points, better="lower")},
       ... )
     """
 
     init: Callable[[jax.Array], ModelT]
     loss_fn: Loss
-    stream: Stream
+    stream: Any  # A `Stream`, whose attribute `workers` is optional.
     evaluations: Mapping[str, Evaluation] = MappingProxyType({})
     check: Callable[[PyTree], None] | None = None
     samples: Callable[[Params, jax.Array], Mapping[str, Any]] | None = None

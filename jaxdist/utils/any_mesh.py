@@ -1,6 +1,7 @@
 """Lets public functions run inside `jax.set_mesh` of any mesh, with automatic or explicit axes."""
 
 import contextlib
+import contextvars
 import functools
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
@@ -21,6 +22,7 @@ from jaxdist.utils import compat
 P = ParamSpec("P")
 R = TypeVar("R")
 _KEEPS_DEVICES = jax.make_user_context(False)
+_callers_mesh = contextvars.ContextVar[Mesh | None]("callers_mesh", default=None)
 
 
 def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
@@ -61,10 +63,16 @@ def find_current_mesh() -> Mesh | None:
     return resources.env.physical_mesh
 
 
+def find_callers_mesh() -> Mesh | None:
+    """`find_current_mesh`, or else the mesh that `under_any_mesh` has hidden from the running function."""
+    return find_current_mesh() or _callers_mesh.get()
+
+
 @contextlib.contextmanager
 def _no_mesh() -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         try:
+            stack.callback(_callers_mesh.reset, _callers_mesh.set(jax.sharding.get_mesh()))
             stack.enter_context(jax.set_mesh(None))
         except ValueError:  # in a function that is being traced
             stack.enter_context(tracing_without_mesh())

@@ -101,11 +101,13 @@ def test_whole_batches_under_a_global_seed_keep_the_order_of_pytorch_and_resume(
     assert read_steps(make_loader(), [0, 5, 3]) == expected[:4] + expected[20:] + expected[12:16]
 
 
-def test_several_loaders_that_share_the_global_generator_say_that_they_cannot_resume(torch):
+def test_several_loaders_under_a_global_seed_resume_and_do_not_draw_alike(torch):
     loader = torch.utils.data.DataLoader(range(8), 4, shuffle=True)
     torch.manual_seed(0)
-    with pytest.warns(jd.ResultWarning, match=r"cannot resume.*shuffle=True, generator=torch"):
-        assert jd.data.from_torch([loader, loader]).not_resumable
+    stream = jd.data.from_torch([loader, loader])
+    batches = [stream.batch(step).tolist() for step in range(4)]
+    assert jd.data.from_torch([loader, loader]).batch(3).tolist() == batches[3]
+    assert [x[0] for x in batches] != [x[1] for x in batches]
 
 
 def test_only_an_unsharded_iterable_data_set_is_rejected(torch):

@@ -238,13 +238,14 @@ def test_new_workers_begin_with_the_lowest_scale():
 def test_kept_entries_of_a_batch_are_exact(keep_batch, standard_promotion):
     def loss(w, batch):
         x, targets = batch
-        return (w * x).mean(), {"x": (w + x).mean(), "year": (w + targets["year"]).mean()}
+        assert (x.dtype, targets["year"].dtype) == (jnp.bfloat16, jnp.float32)
+        return (w * x).mean(), {"year": (w + targets["year"]).mean()}
 
     precision = jd.MixedPrecision(jnp.bfloat16, keep_batch=keep_batch)
     trainer = make_trainer(DILOCO, loss, dtype=precision, accumulate=2)
     years = np.full((4, 2), 2019, np.float32)
     _, metrics = trainer.step(trainer.init(0.0), (years, {"year": years}))
-    assert (metrics["x"].item(), metrics["year"].item()) == (2016, 2019)
+    assert metrics["year"].item() == 2019
 
 
 @pytest.mark.parametrize(

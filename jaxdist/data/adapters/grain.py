@@ -3,7 +3,7 @@
 from typing import Any
 
 from jaxdist.data.adapters.reading import Reader
-from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, sources
+from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, list_sources
 from jaxdist.errors import Refused
 from jaxdist.utils import compat
 
@@ -17,16 +17,13 @@ def from_grain(source: Any, *, workers: int | None = None) -> SourceStream:
     `grain.DataLoader` is read in order. A run stores the state of its iterator with every checkpoint, and
     resumes from there. In your own loop, save `stream.get_state(step)` and pass it to `stream.set_state`.
 
-    With `workers`, one data set feeds all workers: its batches have workers x examples rows, and worker i
-    gets the i-th slice. If the data set is shuffled, each worker sees a random sample of it in each epoch,
-    and no example is seen twice. If it is sorted or sharded by class, the workers' slices are as well.
-
-    Without `workers`, `source` is a list with one data set per worker. `dataset[i::workers]` gives an even
-    split, `jd.data.split` the indices of an uneven one.
+    One data set gives global batches. For a trainer with `workers=N`, give the same argument here, and worker
+    i gets the i-th slice of each batch. Or pass a list with one data set per worker: `dataset[i::workers]`
+    gives an even split, and `jd.data.split` the indices of an uneven one.
 
     Args:
       source: a data set whose elements are batches with leaves `[rows, ...]`, or a list of such data sets.
-      workers: how many workers share one data set; None if `source` is a list with one data set per worker.
+      workers: how many workers share one data set, for batches `[workers, examples, ...]`.
 
     Returns:
       A stream. Write `.repeat()` before `.batch(rows)`, so that batches continue across epochs, and
@@ -39,14 +36,15 @@ def from_grain(source: Any, *, workers: int | None = None) -> SourceStream:
     Example:
       >>> import grain
       >>> numbers = grain.MapDataset.source(range(12)).shuffle(seed=0).repeat().batch(4)
-      >>> stream = from_grain(numbers, workers=2)
+      >>> stream = from_grain(numbers)
       >>> stream.batch(0).shape
-      (2, 2)
+      (4,)
       >>> sorted(int(x) for step in range(3) for x in stream.batch(step).ravel())
       [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]
     """
-    given, parts = sources(source, workers, name=NAME)
-    return SourceStream([_read(each) for each in given], parts=parts, name=NAME)
+    sources = list_sources(source, workers, name=NAME)
+    reads = [_read(each) for each in sources.each]
+    return SourceStream(reads, parts=sources.parts, is_global=sources.is_global, name=NAME)
 
 
 def _read(dataset: Any) -> Read:

@@ -1,11 +1,11 @@
 """Streams from iterables: Hugging Face data sets, functions of the epoch, lists, generators."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from jaxdist.data.adapters.reading import Reader, epochs
-from jaxdist.data.adapters.source_stream import SourceStream, sources
+from jaxdist.data.adapters.source_stream import SourceStream, list_sources
 from jaxdist.errors import Refused
 
 NAME = "jd.data.from_iterable"
@@ -30,14 +30,14 @@ def from_iterable(source: Any, *, workers: int | None = None, batch_axes: Any = 
     be detected. Its `state_dict` is not used, because it loses the content of the shuffle buffer. Its `skip`
     is not used after `set_epoch`, because `skip` forgets the epoch.
 
-    With `workers`, one source feeds all workers: its batches have workers x examples rows, and worker i gets
-    the i-th slice. If the source is sorted or sharded by class, the workers' slices are as well. Without
-    `workers`, `source` is a list with one source per worker, for example `dataset.shard(workers, i)`.
+    One source gives global batches. For a trainer with `workers=N`, give the same argument here, and worker i
+    gets the i-th slice of each batch. Or pass a list with one source per worker, such as
+    `dataset.shard(workers, i)`.
 
     Args:
       source: an iterable of batches, pytrees with leaves `[rows, ...]`, or a list of such iterables. For a
         Hugging Face data set write `.with_format("numpy").batch(rows, drop_last_batch=True)`.
-      workers: how many workers share one source; None if `source` is a list with one source per worker.
+      workers: how many workers share one source, for batches `[workers, examples, ...]`.
       batch_axes: the axis of the examples in each array, such as 1 for time-major ones. Give the same value
         to `jd.Execution`.
 
@@ -52,14 +52,30 @@ def from_iterable(source: Any, *, workers: int | None = None, batch_axes: Any = 
       >>> import numpy as np
       >>> def epoch_of_batches(epoch):
       ...     return np.random.default_rng((0, epoch)).permutation(12).reshape(3, 4)
-      >>> stream = from_iterable(epoch_of_batches, workers=2)
+      >>> stream = from_iterable(epoch_of_batches)
       >>> sorted(int(x) for step in range(3, 6) for x in stream.batch(step).ravel())
       [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11]
     """
-    given, parts = sources(source, workers, name=NAME)
+    if workers is None and isinstance(source, list | tuple) and any(map(_is_batch, source)):
+        return SourceStream(
+            [_reader(source)], parts=1, is_global=True, name=NAME, batch_axes=batch_axes
+        )
+    sources = list_sources(source, workers, name=NAME)
+    reads = [_reader(each) for each in sources.each]
     return SourceStream(
-        [_reader(each) for each in given], parts=parts, name=NAME, batch_axes=batch_axes
+        reads, parts=sources.parts, is_global=sources.is_global, name=NAME, batch_axes=batch_axes
     )
+
+
+def _is_batch(element: Any) -> bool:
+    """Whether an element of a list is a batch, and not the source of a worker."""
+    is_tuple_of_arrays = isinstance(element, tuple) and all(hasattr(x, "dtype") for x in element)
+    if hasattr(element, "dtype") or is_tuple_of_arrays:
+        raise Refused(
+            f"{NAME}: a list of {type(element).__name__}s may hold batches, or the sources of workers; for "
+            "batches write from_iterable(lambda epoch: batches), and for sources make each of them a list"
+        )
+    return isinstance(element, Mapping)
 
 
 def _reader(source: Any) -> Reader:
@@ -70,8 +86,7 @@ def _reader(source: Any) -> Reader:
     if not has("__iter__"):
         raise Refused(
             f"{NAME}: the source is a {type(source).__name__}: expected an iterable of batches, or a "
-            "function of the epoch that returns one; write from_iterable(lambda epoch: batches(epoch), "
-            "workers=8)"
+            "function of the epoch that returns one; write from_iterable(lambda epoch: batches(epoch))"
         )
     if not has("__next__"):
         return Reader(lambda: iter(source), name=NAME, open_at=partial(_skipped, source))

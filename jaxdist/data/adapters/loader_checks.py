@@ -40,8 +40,8 @@ def check_ranks(loaders: Sequence[Any]) -> None:
         )
 
 
-def warn_of_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
-    """Warns if a loader that is read in order ends its epochs with a batch that its workers cannot share."""
+def check_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
+    """Rejects a loader that is read in order, if its workers cannot share its last batch."""
     batch_size = getattr(loader, "batch_size", None)
     if not batch_size or getattr(loader, "drop_last", False):
         return
@@ -50,20 +50,10 @@ def warn_of_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
         # The batches of several loaders or processes must also fit each other.
         is_alone = is_only and not jax.distributed.is_initialized()
         if steps and rest and (rest % workers or not is_alone):
-            warn(f"the loader's short last batch may fail at step {steps}; write drop_last=True")
-
-
-def warn_of_global_seed(sampler: Any) -> None:
-    """Warns that a sampler which draws from the generator of `torch.manual_seed` loses its order."""
-    torch = sys.modules["torch"]
-    argument = f"generator=torch.Generator().manual_seed({torch.initial_seed()})"
-    fix = f"{type(sampler).__name__}(..., {argument})"
-    if type(sampler) is torch.utils.data.RandomSampler:
-        fix = f"DataLoader(..., shuffle=True, {argument}), or give your sampler that generator"
-    warn(
-        "the DataLoader shuffles with the global generator of torch.manual_seed, so this run cannot resume "
-        f"with the same batches after an interruption; write {fix}"
-    )
+            raise Refused(
+                f"the loader's batch of step {steps} has only {rest} examples: expected one that the workers "
+                "can share; write DataLoader(..., drop_last=True)"
+            )
 
 
 def check_sharding(batches: Iterator[Any], loader: Any, *, name: str) -> Iterator[Any]:

@@ -1,7 +1,7 @@
-"""Batches from one source, or from one source per worker, as checked leaves `[workers, examples, ...]`."""
+"""Batches from one source, or from one source per worker, as checked arrays."""
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import jax
@@ -14,6 +14,8 @@ from jaxdist.data.example_axes import (
     move_examples_first,
     resolve_axes,
 )
+from jaxdist.data.global_streams import check_no_workers
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import is_count
@@ -63,13 +65,14 @@ class Indexed(NamedTuple):
 class SourceStream:
     """The stream that the adapters return: its batches are read from the sources of other libraries.
 
-    With one source, every batch has workers x examples rows, and worker i gets the rows from i x examples to
-    (i + 1) x examples - 1. With one source per worker, worker i gets the batches of source i. The arrays are
-    read-only, because the same arrays may be returned again.
+    The batches of one source are global, unless `parts` is given. Then each has workers x examples rows,
+    and worker i gets the rows from i x examples to (i + 1) x examples - 1. With one source per worker, worker
+    i gets the batches of source i. The arrays are read-only, because the same arrays may be returned again.
 
     Args:
       reads: for each source, a function step -> batch, a pytree with leaves `[rows, ...]`.
       parts: the number of workers that share the rows of one source.
+      is_global: whether the batches lack an axis of workers.
       name: the name of the adapter, for messages.
       loaders: the DataLoader of each source, if they are PyTorch's, for checks and messages.
       batch_axes: where the arrays of the sources have their rows.
@@ -78,15 +81,16 @@ class SourceStream:
     reads: Sequence[Read]
     parts: int = field(kw_only=True)
     name: str = field(kw_only=True)
+    is_global: bool = field(kw_only=True, default=False)
     loaders: Sequence[Any] = field(kw_only=True, repr=False, default=())
     batch_axes: PyTree = field(kw_only=True, repr=False, default=0)
     _first: dict[int, Any] = field(init=False, repr=False, default_factory=dict)
     _batch_sizes: set[int] = field(init=False, repr=False, default_factory=set)
 
     @property
-    def workers(self) -> int:
-        """The number of workers."""
-        return len(self.reads) * self.parts
+    def workers(self) -> int | Any:
+        """The number of workers; None if the batches are global."""
+        return None if self.is_global else len(self.reads) * self.parts
 
     @property
     def reads_all(self) -> bool:
@@ -137,16 +141,17 @@ class SourceStream:
             if close is not None:
                 close()
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> PyTree:
-        """The batch of one step: leaves `[workers, examples, ...]`.
+        """The batch of one step: leaves `[examples, ...]`, or `[workers, examples, ...]`.
 
         Args:
           step: zero or more.
           workers: the workers whose rows to read; None: all. Where workers share a source that can only be
             read in order, the rows of all are read.
-          examples: which examples of each worker to read; None: all.
+          examples: which examples of the global batch, or of each worker, to read; None: all.
 
         Raises:
           Refused: the source ends before this step; a leaf is not an array,
@@ -154,6 +159,11 @@ class SourceStream:
         """
         if step < 0:
             raise Refused(f"batch({step}): expected a step of at least 0; write stream.batch(0)")
+        if self.is_global:
+            check_no_workers(workers)
+            batch = self._rows(0, step, [0], examples, is_whole=examples is None)
+            return jax.tree.map(lambda x: x[0, ...], batch)
+
         chosen = range(self.workers) if workers is None else workers
         is_whole = len(chosen) == self.workers and examples is None
         if self.parts > 1:
@@ -161,6 +171,11 @@ class SourceStream:
         each = [self._rows(worker, step, [0], examples, is_whole=is_whole) for worker in chosen]
         self._check_equal_shapes(dict(zip(chosen, each, strict=True)), step)
         return jax.tree.map(lambda *rows: _read_only(np.concatenate(rows)), *each)
+
+    def _divide(self, workers: int, batch_axes: PyTree) -> "SourceStream":
+        if self.batch_axes != 0:
+            batch_axes = self.batch_axes
+        return replace(self, parts=workers, is_global=False, batch_axes=batch_axes)
 
     def _rows(
         self,
@@ -289,30 +304,36 @@ def _as_slice(workers: Sequence[int]) -> slice | list[int]:
     return slice(first, first + count) if neighbors else [*workers]
 
 
-def sources(given: Any, workers: int | None, *, name: str) -> tuple[list[Any], int]:
-    """The list of sources, and the number of workers that share each.
+class Sources(NamedTuple):
+    """The sources of a stream; see the attributes of `SourceStream` for the other two."""
+
+    each: list[Any]
+    parts: int
+    is_global: bool
+
+
+def list_sources(source: Any, workers: int | None, *, name: str) -> Sources:
+    """Reads the arguments of an adapter.
 
     Args:
-      given: one source; or, if `workers` is None, a list with one source per worker.
+      source: one source; or, if `workers` is None, also a list with one source per worker.
       workers: how many workers share one source.
       name: the name of the adapter, for messages.
 
     Raises:
-      Refused: `workers` is not a positive integer, or it is None and `given` is not a list.
+      Refused: `workers` is not a positive integer, or the list is empty.
     """
-    if workers is None:
-        if not isinstance(given, list | tuple) or not given:
+    if workers is not None:
+        if not is_count(workers):
             raise Refused(
-                f"{name}: workers=None and the source is a {type(given).__name__}: expected a list with one "
-                f"source per worker, or the number of workers that share one source; write {name}(source, "
-                "workers=8)"
+                f"{name}: workers={workers!r}: expected a positive number of workers; write workers=8"
             )
-        return list(given), 1
-    if not is_count(workers):
-        raise Refused(
-            f"{name}: workers={workers!r}: expected a positive number of workers; write workers=8"
-        )
-    return [given], int(workers)
+        return Sources([source], int(workers), is_global=False)
+    if not isinstance(source, list | tuple):
+        return Sources([source], 1, is_global=True)
+    if not source:
+        raise Refused(f"{name}: the list is empty: expected one source, or one for each worker")
+    return Sources(list(source), 1, is_global=False)
 
 
 def arrays(batch: PyTree, *, step: int, name: str) -> PyTree:

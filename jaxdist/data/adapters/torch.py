@@ -13,7 +13,7 @@ import numpy as np
 from jaxdist.data.adapters import loader_checks, loader_processes
 from jaxdist.data.adapters.parallel_loading import ParallelReader
 from jaxdist.data.adapters.reading import Reader, epochs
-from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, sources
+from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, list_sources
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 from jaxdist.utils.data_versions import keeps_fault
@@ -40,8 +40,8 @@ def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) 
 
     A random sampler of PyTorch without a generator, as with `shuffle=True` alone, takes the seed of the
     loader's generator, or else that of `torch.manual_seed` (if it is below 2**32), or else 0. But if
-    `torch.manual_seed` is set and all batches are whole, the loader keeps PyTorch's order. It then resumes by
-    reading all earlier batches again, and a list of several such loaders resumes with fresh batches.
+    `torch.manual_seed` is set and all batches are whole, a single loader keeps PyTorch's order. It then
+    resumes by reading all earlier batches again.
 
     A loader whose own sampler shuffles without a seed, or whose data set is an IterableDataset, cannot be
     positioned, and is iterated over epoch by epoch. To resume, the first continues with fresh batches and a
@@ -51,13 +51,13 @@ def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) 
     each batch, if the data set has `__getitems__`), so a resumed run repeats random augmentations. With
     `num_workers=0` nothing is seeded, and a data set that draws from them gets a warning.
 
-    With `workers`, one loader feeds all workers: its batches have workers x examples rows, and worker i gets
-    the i-th slice. If the data set is sorted or sharded by class, let the loader shuffle. Without `workers`,
-    `loader` is a list with one loader per worker, each with a `Subset` or a `DistributedSampler(rank=i)`.
+    One loader gives global batches. For a trainer with `workers=N`, give the same argument here, and worker i
+    gets the i-th slice of each batch. Or pass a list with one loader per worker, each with a `Subset` or a
+    `DistributedSampler(rank=i)`.
 
     Args:
       loader: a `torch.utils.data.DataLoader`, any object with the same attributes, or a list of these.
-      workers: how many workers share one loader; None if `loader` is a list with one loader per worker.
+      workers: how many workers share one loader, for batches `[workers, examples, ...]`.
       batch_axes: the axis of the examples in each array, such as 1 for time-major ones. Give the same value
         to `jd.Execution`.
 
@@ -76,16 +76,18 @@ def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) 
       >>> loader = SimpleNamespace(
       ...     dataset=np.arange(6), sampler=range(6), batch_size=4, drop_last=False, collate_fn=np.stack
       ... )
-      >>> from_torch(loader, workers=2).batch(1).tolist()
-      [[4, 5], [0, 1]]
+      >>> from_torch(loader).batch(1).tolist()
+      [4, 5, 0, 1]
     """
-    given, parts = sources(loader, workers, name=NAME)
-    is_only = len(given) == 1
+    loaders, parts, is_global = list_sources(loader, workers, name=NAME)
+    is_only = len(loaders) == 1
     reads = [
-        _read(each, source, workers=parts, is_only=is_only) for source, each in enumerate(given)
+        _read(each, source, workers=parts, is_only=is_only) for source, each in enumerate(loaders)
     ]
-    loader_checks.check_ranks(given)
-    return SourceStream(reads, parts=parts, name=NAME, loaders=given, batch_axes=batch_axes)
+    loader_checks.check_ranks(loaders)
+    return SourceStream(
+        reads, parts=parts, is_global=is_global, name=NAME, loaders=loaders, batch_axes=batch_axes
+    )
 
 
 def _read(loader: Any, source: int, *, workers: int, is_only: bool) -> Read:
@@ -103,11 +105,9 @@ def _read(loader: Any, source: int, *, workers: int, is_only: bool) -> Read:
     sampler = loader.sampler if batch_size is not None else batches
     draws = getattr(sampler, "sampler", sampler)  # a batch sampler wraps the sampler that draws
     needs_seed = _lacks_generator(loader, draws)
-    if needs_seed and _is_repeatable_in_order(loader):
-        if is_only:
-            return _read_with_global_generator(loader)
-        loader_checks.warn_of_global_seed(draws)
-    elif needs_seed and not keeps_fault(f"{NAME} shuffles without a seed"):
+    if needs_seed and is_only and _is_repeatable_in_order(loader):
+        return _read_with_global_generator(loader)
+    if needs_seed and not keeps_fault(f"{NAME} shuffles without a seed"):
         # Loaders of different workers may have the same data set, and must not draw alike.
         order_seed = int(generator(_find_seed(loader, draws), source).integers(2**63))
         sampler = _copy_with_seed(sampler, order_seed)
@@ -172,7 +172,7 @@ def _read_in_order(
     loader: Any, refusal: str, *, workers: int, is_only: bool, is_unordered: bool = True
 ) -> Reader:
     """Iterates over a loader that cannot be positioned, epoch by epoch."""
-    loader_checks.warn_of_short_batch(loader, workers=workers, is_only=is_only)
+    loader_checks.check_short_batch(loader, workers=workers, is_only=is_only)
     if loader_processes.has_processes(loader):
         loader = loader_processes.copy_loader(loader)
 

@@ -9,11 +9,19 @@ import jax
 import numpy as np
 
 from jaxdist.data.batches import check_share, convert_tensors
+from jaxdist.data.global_streams import (
+    FORWARDED,
+    DividedBatches,
+    GlobalBatches,
+    divide_stream,
+    has_global_batches,
+)
 from jaxdist.data.parallel.batch_pool import BatchPool, Plan
 from jaxdist.data.parallel.global_generators import keep_global_generators, seed_example
 from jaxdist.data.parallel.layouts import Arrays, check_same_shapes, read_layout
 from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.data.parallel.selectable_batches import SelectableBatches
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.stream import convert_examples
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
@@ -21,25 +29,11 @@ from jaxdist.utils.arguments import check_count, check_seed
 
 MapExample = Callable[[PyTree, np.random.Generator], PyTree]
 
-# What a run asks a stream besides its batches.
-FORWARDED = (
-    "batch_size",
-    "file_versions",
-    "get_state",
-    "has_fresh_batches",
-    "has_state",
-    "is_streaming",
-    "name",
-    "not_resumable",
-    "reads_all",
-    "set_state",
-    "why_batches_may_differ",
-)
 # With this last counter, the seeds differ from those that order the examples and crop photographs.
 SEED_TAG = 2
 
 
-def map_examples(stream: Any, function: MapExample, *, seed: int = 0) -> "MappedStream":
+def map_examples(stream: Any, function: MapExample, *, seed: int = 0) -> Any:
     """Applies a function to each example of a stream, in a process on each core and a few steps ahead.
 
     Let the stream hold what is small, such as file names or indices, and let the function read and augment.
@@ -55,20 +49,22 @@ def map_examples(stream: Any, function: MapExample, *, seed: int = 0) -> "Mapped
       seed: together with the step and the example's place in the batch, it decides the state of `rng`.
 
     Returns:
-      A stream, whose leaves `[workers, examples, ...]` are the results of the function.
+      A stream, whose leaves are the results of the function, stacked like those of `stream`.
 
     Example:
       >>> import jaxdist as jd
-      >>> names = jd.data.Stream(np.array(["a.wav", "bb.wav"]), [[0], [1]], batch_size=3, seed=0)
+      >>> names = jd.data.Stream(np.array(["a.wav", "bb.wav"]), batch_size=2)
       >>> stream = map_examples(names, lambda name, rng: {"length": len(name), "noise": rng.random(4)})
-      >>> stream.batch(0)["length"].tolist(), stream.batch(0)["noise"].shape
-      ([[5, 5, 5], [6, 6, 6]], (2, 3, 4))
+      >>> sorted(stream.batch(0)["length"].tolist()), stream.batch(0)["noise"].shape
+      ([5, 6], (2, 4))
     """
-    if not callable(getattr(stream, "batch", None)) or not hasattr(stream, "workers"):
+    if not callable(getattr(stream, "batch", None)):
         raise Refused(
             f"map_examples got a {type(stream).__name__}: expected a stream; write jd.data.Stream(examples, "
-            "jd.data.split.iid(len(examples), workers, seed=0), batch_size=32, seed=0)"
+            "batch_size=32)"
         )
+    if has_global_batches(stream):
+        return MappedGlobalStream(stream, Mapper(function), seed=check_seed(seed))
     return MappedStream(stream, Mapper(function), seed=check_seed(seed))
 
 
@@ -157,58 +153,77 @@ class Mapper:
 
 
 class MappedStream:
-    """The result of `map_examples`."""
+    """The result of `map_examples` for a stream with an axis of workers.
+
+    If its batches are those of a global stream, `is_divided` gives each example the seed that it has there.
+    """
 
     _returns_new_arrays = True
 
-    def __init__(self, stream: Any, mapper: Mapper, *, seed: int) -> None:
+    def __init__(self, stream: Any, mapper: Mapper, *, seed: int, is_divided: bool = False) -> None:
         self.stream = stream
         self.workers: int = stream.workers
+        self._is_divided = is_divided
         self._mapper = mapper
         self._seed = seed
         self._batch_sizes: set[int] = set()
 
     def __getattr__(self, name: str) -> Any:
-        if name in FORWARDED:
+        if name in (*FORWARDED, "batch_size", "reads_all"):
             return getattr(self.stream, name)
         raise AttributeError(name)
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> PyTree:
         """The batch of one step; see `jd.data.Stream.batch`."""
         chosen = tuple(range(self.workers) if workers is None else workers)
         places = examples or slice(None)
-        select = partial(
-            _select_examples, self.stream, self._seed, chosen, places, self._batch_sizes
-        )
-        selection = (chosen, places.start, places.stop, places.step)
+        select = partial(self._select_examples, chosen, places)
+        selection = (self.workers, chosen, places.start, places.stop, places.step)
         batch = self._mapper.load(step, select, selection=selection)
         return jax.tree.map(
             lambda x: x.reshape(len(chosen), len(x) // len(chosen), *x.shape[1:]), batch
         )
 
+    def _select_examples(self, workers: Sequence[int], places: slice, step: int) -> Job:
+        """Reads some rows of a batch, and lists them one after the other."""
+        stream = self.stream
+        arguments = inspect.signature(stream.batch).parameters
+        batch_size = getattr(stream, "batch_size", None)
+        is_share = places != slice(None)
+        if is_share and {"workers", "examples"} <= arguments.keys() and batch_size is not None:
+            batch = stream.batch(step, workers=workers, examples=places)
+        else:
+            batch = _read_workers(stream, step, workers, can_select="workers" in arguments)
+            batch_size = jax.tree.leaves(batch)[0].shape[1]
+            check_share(places, batch_size, self._batch_sizes)
+            batch = jax.tree.map(lambda x: x[:, places], batch)
 
-def _select_examples(
-    stream: Any, seed: int, workers: Sequence[int], places: slice, known_sizes: set[int], step: int
-) -> Job:
-    """Reads some rows of a batch, and lists them one after the other."""
-    arguments = inspect.signature(stream.batch).parameters
-    batch_size = getattr(stream, "batch_size", None)
-    is_share = places != slice(None)
-    if is_share and {"workers", "examples"} <= arguments.keys() and batch_size is not None:
-        batch = stream.batch(step, workers=workers, examples=places)
-    else:
-        batch = _read_workers(stream, step, workers, can_select="workers" in arguments)
-        batch_size = jax.tree.leaves(batch)[0].shape[1]
-        check_share(places, batch_size, known_sizes)
-        batch = jax.tree.map(lambda x: x[:, places], batch)
+        positions = [(int(worker), row) for worker in workers for row in range(batch_size)[places]]
+        if self._is_divided:
+            positions = [(0, worker * batch_size + row) for worker, row in positions]
+        seeds = [(self._seed, step, worker, row, SEED_TAG) for worker, row in positions]
+        # This copies, because a stream may draw its next batch into the same arrays.
+        examples = jax.tree.map(lambda x: np.array(x).reshape(len(seeds), *x.shape[2:]), batch)
+        return Job(examples, seeds)
 
-    rows = range(batch_size)[places]
-    seeds = [(seed, step, int(worker), row, SEED_TAG) for worker in workers for row in rows]
-    # This copies, because a stream may draw its next batch into the same arrays.
-    examples = jax.tree.map(lambda x: np.array(x).reshape(len(seeds), *x.shape[2:]), batch)
-    return Job(examples, seeds)
+
+class MappedGlobalStream(GlobalBatches):
+    """The result of `map_examples` for a stream of global batches."""
+
+    def __init__(self, source: Any, mapper: Mapper, *, seed: int) -> None:
+        self._source = source
+        self._mapper = mapper
+        self._seed = seed
+        super().__init__(self._divide(1, batch_axes=0))
+
+    def _divide(self, workers: int, batch_axes: PyTree) -> Any:
+        if batch_axes != 0:
+            return DividedBatches(self, workers, batch_axes)
+        stream = divide_stream(self._source, workers)
+        return MappedStream(stream, self._mapper, seed=self._seed, is_divided=True)
 
 
 def _read_workers(stream: Any, step: int, workers: Sequence[int], *, can_select: bool) -> PyTree:

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 
 from jaxdist.data.parallel.mapping import SEED_TAG, Job, MapExample, Mapper
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.tfds_reading.selection import Selection
 from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches
 from jaxdist.errors import Refused
@@ -46,6 +47,7 @@ class ExampleStream:
         features = source.dataset_info.features
         self._mapper = Mapper(partial(_read_and_map, features, source.decoders, function))
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> PyTree:

@@ -1,6 +1,6 @@
 """Checks of parameters, states and batches, before anything is compiled."""
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import jax
@@ -83,10 +83,11 @@ def check_mesh_arguments(mesh: Any, *, workers: Any, worker_axis: Any) -> None:
         check_workers(workers)
 
 
-def check_needs_no_workers(algorithm: Algorithm, mesh: Mesh, *, reproducible: bool) -> None:
+def check_needs_no_workers(
+    algorithm: Algorithm, axis_names: Sequence[str], *, reproducible: bool
+) -> None:
     """Rejects anything but plain data parallelism, for a trainer that has no workers to tell apart."""
-    first_axis = mesh.axis_names[0]
-    axis = "data" if first_axis == EXAMPLES else first_axis
+    axis = next((name for name in axis_names if name != EXAMPLES), "data")
     update = algorithm.update
     if not isinstance(update, MeanUpdate) or update.sharded or algorithm.active is not None:
         raise Refused(

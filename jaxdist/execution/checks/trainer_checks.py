@@ -13,6 +13,7 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.execution import detectors, program
 from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.checks import batch_checks
 from jaxdist.execution.checks.allowed import refuse_unless_allowed
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
@@ -101,7 +102,7 @@ class TrainerChecks:
         """Warns once if the workers along an axis of the user's mesh take much more memory than one."""
         spec = self._spec
         user = spec.axes.user
-        if user is None or user.worker_axis is None or not user.has_global_batches:
+        if user is None or user.worker_axis is None or not spec.axes.is_written_for_global_batches:
             return
         shardings = program.param_shardings(spec, user.mesh, params, annotated)
         placed = program.with_shardings(params, shardings)
@@ -121,6 +122,7 @@ class TrainerChecks:
     def check_batch(self, batch: PyTree, *, leading: int) -> None:
         """Checks the axes of the workers and of the examples."""
         execution = self._spec.execution
+        batch_checks.check_not_global(self._spec, batch, leading=leading)
         own_workers = local_workers(self._mesh, self._spec.workers)
         checks.check_batch(batch, workers=self._spec.workers, leading=leading, held=own_workers)
         axes_of_batch.check(

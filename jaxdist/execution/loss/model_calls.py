@@ -134,7 +134,9 @@ def wrap_loss(
 
     def call_with_model(params: Params, batch_and_step: tuple[PyTree, Any], key: jax.Array) -> Any:
         batch, step = batch_and_step
-        function = partial(call_loss, loss_fn, step=step, takes_any_aux=axes.has_global_batches)
+        function = partial(
+            call_loss, loss_fn, step=step, takes_any_aux=axes.is_written_for_global_batches
+        )
         if not isinstance(params, SplitModel):
             return _free_name_of_loss(_call(function, params, batch, key))
 

@@ -77,14 +77,13 @@ def build_or_trace_params(
 
     Otherwise it runs eagerly, because compiled results would differ from earlier releases in the last bit.
     """
-    assert axes.mesh is not None
-    if not parameter_axes(axes.mesh if axes.user is None else axes.user.mesh):
+    if not parameter_axes(axes.mesh_of_model):
         try:
             return build_model(function)
         except (ValueError, RuntimeError) as error:
             if not error_texts.search(error_texts.NO_MESH, error):
                 raise
-    with jax.set_mesh(axes.mesh if axes.user is None else axes.user.mesh):
+    with jax.set_mesh(axes.mesh_of_model):
         return trace_params(function, untrained, axes)
 
 
@@ -94,10 +93,13 @@ def without_values(function: Callable[[], Any], untrained: Untrained, axes: Work
     A function that stores an array elsewhere, such as in a global that the loss reads, would leave a tracer
     there, so it is called again. `jax.checking_leaks` would notice that too, but turns off JAX's caches.
     """
-    assert axes.mesh is not None
-    with jax.set_mesh(axes.mesh):
+    with jax.set_mesh(axes.mesh_of_model):
         params = trace_params(function, untrained, axes)
-    if isinstance(params, TracedParams) and not parameter_axes(axes.mesh) and _are_tracers_alive():
+    if (
+        isinstance(params, TracedParams)
+        and not parameter_axes(axes.mesh_of_model)
+        and _are_tracers_alive()
+    ):
         return build_or_trace_params(function, untrained, axes)
     return params
 

@@ -48,7 +48,7 @@ def find_split(spec: StepSpec, state: State) -> Split:
     is_apart = algorithm.features.is_robust or bool(privacy.bounds(state.shared, state.local))
     if spec.workers == 1 or is_apart or not shares_model(algorithm, state):
         return Split(spec.execution.accumulate)
-    return Split(spec.execution.accumulate, spec.workers, spec.axes.has_global_batches)
+    return Split(spec.execution.accumulate, spec.workers, spec.axes.is_written_for_global_batches)
 
 
 def trace_split(spec: StepSpec, over_workers: Callable[..., Any], state: State) -> Split:

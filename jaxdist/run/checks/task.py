@@ -4,6 +4,7 @@
 """
 
 import contextlib
+import inspect
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -75,12 +76,10 @@ def check_task(task: Any) -> None:
     check_loss_signature(task.loss_fn, of=OF_TASK)
     _ = task.untrained  # validates the selectors
     stream = task.stream
-    if not hasattr(stream, "workers") or not callable(getattr(stream, "batch", None)):
-        lacks = "workers" if hasattr(stream, "batch") else "batch(step)"
+    if not callable(getattr(stream, "batch", None)) or _is_data_set(stream):
         raise Refused(
-            f"the stream of the task, {type(stream).__name__}, lacks {lacks}: expected the number of "
-            "workers as stream.workers, and stream.batch(step) with leaves [workers, ...]; write "
-            "jd.data.Stream(examples, shards, batch_size=32, seed=0)"
+            f"the stream of the task, {type(stream).__name__}, lacks batch(step); write "
+            "jd.data.Stream(examples, batch_size=128), or jd.data.from_grain, from_torch or from_iterable"
         )
     if task.check is not None:
         check_function("check", task.check, "batch", of=OF_TASK)
@@ -88,6 +87,12 @@ def check_task(task: Any) -> None:
         check_function("samples", task.samples, "params", "key", of=OF_TASK)
     if task.predict is not None:
         check_function("predict", task.predict, "params", "inputs", of=OF_TASK)
+
+
+def _is_data_set(stream: Any) -> bool:
+    """Whether `batch` is the method of Grain, tf.data or Hugging Face that takes the size of a batch."""
+    first, *_ = [*inspect.signature(stream.batch).parameters, ""]
+    return first == "batch_size"
 
 
 def check_start(

@@ -9,9 +9,11 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+import jax
+
 from jaxdist import limits
 from jaxdist.errors import Refused
-from jaxdist.run import site_experiment
+from jaxdist.run import mesh_layout, site_experiment
 from jaxdist.run.config import (
     command_line,
     flag_names,
@@ -126,6 +128,7 @@ def read(
     keywords: Mapping[str, Any] | None = None,
     record: Mapping[str, Any] = MappingProxyType({}),
     data_version: int | None = None,
+    workers: int | None = None,
 ) -> Config:
     """Runs a config file and calls its function `experiment`.
 
@@ -135,6 +138,7 @@ def read(
       keywords: values from the record of a run, which take precedence over `arguments`.
       record: that record.
       data_version: the result of `read_data_version` for the run's folder.
+      workers: the result of `mesh_layout.read_workers` for that folder.
 
     Raises:
       Refused: the file or its function does not exist, a keyword is unknown or has the wrong type, or the
@@ -154,6 +158,7 @@ def read(
     # Restores the working directory: a config that changes it must not move the run's folder.
     with (
         contextlib.chdir("."),
+        jax.set_mesh(None),  # A config may set its mesh, which must not outlast it.
         config_dependencies.recording_opened_files() as opened,
         data_versions.use_version(data_version) as version,
         result_warnings.report_to(warnings.append),
@@ -184,6 +189,7 @@ def read(
                     f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"
                 )
             experiment = operational.apply_options(experiment, options, parameters)
+            experiment = mesh_layout.lay_out(experiment, recorded_workers=workers)
     with flag_names.of(build):
         options_file.check_site(expansion, experiment)
     share = site_experiment.share_of_site(experiment)
@@ -297,6 +303,7 @@ def read_recorded(
             keywords=keywords,
             record=record,
             data_version=read_data_version(folder),
+            workers=mesh_layout.read_workers(folder),
         )
     recorded_config = with_inputs_of(recorded_config, folder)
     now = {

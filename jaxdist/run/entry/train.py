@@ -21,6 +21,7 @@ from jaxdist.run.identity import handshake
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.loop.outcome import Outcome
 from jaxdist.run.loop.overwrite import choose_resume
+from jaxdist.run.mesh_layout import lay_out, read_workers
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
 from jaxdist.tasks.stored_runs import restore_task
@@ -83,9 +84,8 @@ def train(
 
     Example:
       >>> import tempfile, jaxdist as jd, optax
-      >>> experiment = jd.Experiment(
-      ...     algorithm=jd.all_reduce(optax.sgd(0.1)), task=jd.tasks.digits(4), steps=2, workers=4
-      ... )
+      >>> algorithm = jd.all_reduce(optax.sgd(0.1))
+      >>> experiment = jd.Experiment(algorithm=algorithm, task=jd.tasks.digits(4), steps=2)
       >>> with tempfile.TemporaryDirectory() as folder:
       ...     outcome = jd.train(experiment, folder, verbose=False)
       >>> outcome.step, outcome.finished
@@ -113,6 +113,7 @@ def train(
         task = restore_task(experiment.task, data_version)
         if task is not experiment.task:
             experiment = dataclasses.replace(experiment, task=task, workers=task.stream.workers)
+        experiment = lay_out(experiment, recorded_workers=read_workers(folder, resume))
         config = as_config(share_of_site(experiment))._replace(data_version=data_version)
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
 

@@ -222,7 +222,7 @@ class Evaluator:
 
 def _on_devices(make: Callable[[], Params], trainer: Trainer, state: PyTree) -> Params:
     """The model that a function makes, sharded like the readout; it shares equal frozen arrays."""
-    with jax.set_mesh(trainer.mesh):
+    with jax.set_mesh(trainer.spec.axes.mesh_of_model):
         params = sharded_init.trace_params(make, trainer.spec.untrained, trainer.spec.axes)
     _, given = sharded_init.existing_arrays(params, trainer.spec.untrained)
     shared = None if frozen.has_other_frozen(given, state) else get_frozen_arrays(state)

@@ -101,7 +101,11 @@ def _read_again(
     flags += filter(is_replaced, split_flags(old_words))
     words = [word for flag in flags for word in flag.words]
     other = config_file.read(
-        str(config.path), words, keywords=keywords, data_version=config.data_version
+        str(config.path),
+        words,
+        keywords=keywords,
+        data_version=config.data_version,
+        workers=config.experiment.workers,
     )
     other = config_file.with_inputs_of(other, folder)
 

@@ -14,6 +14,9 @@ FIELD_CLASSES = {
     "task": Kind.RESULT,
     "steps": Kind.LENGTH,
     "workers": Kind.RESULT,
+    "worker_axis": Kind.EXECUTION,
+    "mesh": Kind.EXECUTION,
+    "user_layout": Kind.EXECUTION,
     "seed": Kind.RESULT,
     "evaluate_every": Kind.MONITORING,
     "save_every": Kind.MONITORING,
@@ -82,6 +85,8 @@ FIELD_CLASSES = {
 }
 # These fields are made of functions, so the fingerprint compares them.
 FINGERPRINTED = "algorithm", "task", "stop"
+# A run has translated these fields into `workers` and `execution.model_axes`.
+TRANSLATED = "worker_axis", "mesh", "user_layout"
 # These monitoring fields determine what a stopping criterion or a plateau sees.
 SEEN_BY_STOP = "evaluate_every", "evaluate_workers", "joint.share_metrics", "joint.min_examples"
 
@@ -99,7 +104,7 @@ def describe_fields(experiment: Experiment) -> dict[str, Any]:
     for name in FIELD_CLASSES:
         owner_name, _, attribute = name.rpartition(".")
         owner = getattr(experiment, owner_name) if owner_name else experiment
-        if owner is None or name in FINGERPRINTED or name in fields:
+        if owner is None or name in (*FINGERPRINTED, *TRANSLATED) or name in fields:
             continue
         value = getattr(owner, attribute)
         if name in ("joint", "privacy"):

@@ -73,7 +73,8 @@ class CallbackHook:
         for i, (function, every) in enumerate(self._callbacks):
             if step % every:
                 continue
-            with contextlib.chdir("."):  # The function must not move the run's folder.
+            # The function must not move the run's folder.
+            with contextlib.chdir("."), self._trainer.spec.axes.set_user_mesh():
                 result = function(self._trainer.readout(state, share_frozen=True), step)
 
             for name, value in _as_metrics(result).items():

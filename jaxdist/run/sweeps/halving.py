@@ -113,7 +113,7 @@ def run_all(
       Refused: see `sweep.run_all`; there are fewer than two settings, the metric has no direction, or there
         is no evaluation before the last step.
     """
-    configs = sweep.read_all(path, arguments, runs, log, sweep.read_data_version(folder, runs))
+    configs = sweep.read_all(path, arguments, runs, log, folder)
     return train_all(
         configs, folder, runs, metric=metric, one_by_one=one_by_one, log=log, resume=resume
     )

@@ -13,6 +13,7 @@ from jaxdist.run.config import operational
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.options import as_config
+from jaxdist.run.mesh_layout import lay_out, read_workers
 from jaxdist.run.record.as_json import as_json
 from jaxdist.run.reports import frames, paper
 from jaxdist.run.sweeps import results_table
@@ -149,8 +150,10 @@ def sweep(
     runs = of_configs.in_folder([member for member, _ in varied], folder)
     version = of_configs.read_data_version(folder, runs)
     configs = [
-        _config(experiment, {**(options or {}), **keywords}, version)
-        for _, keywords in with_progress(varied, "making the experiment of each run", log)
+        _config(experiment, {**(options or {}), **keywords}, version, folder / run.name)
+        for run, (_, keywords) in with_progress(
+            [*zip(runs, varied, strict=True)], "making the experiment of each run", log
+        )
     ]
     with of_configs.sweep_lock(folder):
         check_folders(configs, [folder / run.name for run in runs], log, resume=resume)
@@ -176,7 +179,10 @@ def _list_parameters(function: Callable[..., Any], keywords: Mapping[str, Any]) 
 
 
 def _config(
-    experiment: Callable[..., Experiment], keywords: Mapping[str, Any], data_version: int | None
+    experiment: Callable[..., Experiment],
+    keywords: Mapping[str, Any],
+    data_version: int | None,
+    folder: Path,
 ) -> Config:
     """Builds the experiment with these options, which become part of its record."""
     keywords = nest_values(experiment, keywords)
@@ -193,7 +199,8 @@ def _config(
             f"experiment() returned a {type(result).__name__}: expected a jd.Experiment; write def "
             "experiment(*, learning_rate=0.1): return jd.Experiment(...)"
         )
-    config = as_config(operational.apply_options(result, options, parameters))
+    result = operational.apply_options(result, options, parameters)
+    config = as_config(lay_out(result, recorded_workers=read_workers(folder)))
     return config._replace(
         keywords={**config.keywords, **as_json(dict(keywords))},
         warnings=tuple(warnings),

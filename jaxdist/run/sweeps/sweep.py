@@ -20,6 +20,7 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.entry.train_config import train_config
+from jaxdist.run.mesh_layout import read_workers
 from jaxdist.run.record.compiled_programs import sharing_programs
 from jaxdist.run.reports.run_options import SEED, is_option_name
 from jaxdist.run.reports.seeds import remove_seed
@@ -157,7 +158,7 @@ def run_all(
     Raises:
       Refused: the config rejects the values of one of the runs, or see `check_folders`. No run has started.
     """
-    configs = read_all(path, arguments, runs, log, read_data_version(folder, runs))
+    configs = read_all(path, arguments, runs, log, folder)
     configs = [_ending_at(config, until) for config in configs]
     check_folders(configs, [folder / run.name for run in runs], log, resume=resume)
     return train_all(configs, folder, runs, one_by_one=one_by_one, log=log)
@@ -168,11 +169,17 @@ def read_all(
     arguments: Sequence[str],
     runs: Sequence[Member],
     log: Log,
-    version: int | None = None,
+    folder: Path | None = None,
 ) -> list[Config]:
-    """The config of each run; see `run_all`. `version` is the result of `read_data_version`."""
+    """The config of each run; see `run_all`."""
+    version = None if folder is None else read_data_version(folder, runs)
     return [
-        config_file.read(path, _override_options(arguments, run.arguments), data_version=version)
+        config_file.read(
+            path,
+            _override_options(arguments, run.arguments),
+            data_version=version,
+            workers=None if folder is None else read_workers(folder / run.name),
+        )
         for run in with_progress(runs, f"reading {path} for each run", log)
     ]
 

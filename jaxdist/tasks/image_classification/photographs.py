@@ -16,6 +16,7 @@ from jaxdist.data.parallel.batch_pool import Plan
 from jaxdist.data.parallel.layouts import Arrays, concatenate
 from jaxdist.data.parallel.read_ahead import ReadAhead
 from jaxdist.data.parallel.selectable_batches import SelectableBatches
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.stream import Stream
 from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches, begin_test_batch
 from jaxdist.data.tfds_reading.streamed_records import StreamedRecords
@@ -135,6 +136,7 @@ class PhotographStream:
         """Those of streamed or downloaded shards, which a run compares when it resumes."""
         return getattr(getattr(self.source, "data_source", None), "file_versions", ())
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> dict[str, np.ndarray]:

@@ -10,6 +10,7 @@ import numpy as np
 from jaxdist import limits
 from jaxdist.data.permutation import permuted
 from jaxdist.data.record_stream import count_site_workers
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.errors import Refused
 from jaxdist.utils.arguments import check_count, check_seed
 
@@ -78,6 +79,7 @@ class RowStream:
         limits.check(limits.BATCH, self.workers * self.batch_size, "the batch of all workers")
         count_site_workers(self.workers, self.sites)
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> Arrays:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.shard_order import ShardOrder, Slots, count_open_shards
 from jaxdist.data.tfds_reading.folder import make_key
 from jaxdist.storage import paths
@@ -53,6 +54,7 @@ class StreamedRowStream:
         self.file_versions = [file.version for source in self._sources for file in source.files]
         self._get_orders = cache(self._make_orders)
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> Arrays:

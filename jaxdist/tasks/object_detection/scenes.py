@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from jaxdist.data.randomness import generator
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.utils.arguments import check_count
 
 __all__ = ["SceneStream", "held_out_pages"]
@@ -69,6 +70,7 @@ class SceneStream:
         """The number of workers."""
         return len(self.shards)
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> dict[str, np.ndarray]:

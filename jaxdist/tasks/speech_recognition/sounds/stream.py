@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from jaxdist.data.randomness import generator
+from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.tasks.speech_recognition.sounds import reading
@@ -122,6 +123,7 @@ class SoundStream:
         """The number of workers."""
         return len(self.shards)
 
+    @notes_batches
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
     ) -> dict[str, np.ndarray]:

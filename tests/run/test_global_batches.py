@@ -1,0 +1,260 @@
+"""An experiment that names no workers gives the model of the loop with the same arguments."""
+
+import contextlib
+import dataclasses
+import json
+import textwrap
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+import pytest
+from flax import nnx
+from jax.sharding import AxisType, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+import jaxdist as jd
+from jaxdist.cli.main import main
+
+RNG = np.random.default_rng(0)
+EXAMPLES = RNG.normal(size=(96, 8)).astype(np.float32)
+PARAMS = {
+    "up": RNG.normal(0, 0.3, (8, 16)).astype(np.float32),
+    "down": RNG.normal(0, 0.3, (16, 8)).astype(np.float32),
+}
+SPECS = {"up": P(None, "model"), "down": P("model")}
+SGD = optax.sgd(0.01)
+DILOCO = jd.diloco(SGD, optax.sgd(0.7, momentum=0.5), period=2)
+STEPS = 4
+
+
+def make_mesh(sizes, kind=AxisType.Auto):
+    devices = jax.devices()[: np.prod([*sizes.values()])]
+    return jax.make_mesh((*sizes.values(),), (*sizes,), (kind,) * len(sizes), devices=devices)
+
+
+def summed_loss(params, x):
+    return jnp.sum((jnp.tanh(x @ params["up"]) @ params["down"] - x) ** 2) / 8
+
+
+def constrained_loss(params, x):
+    hidden = jax.lax.with_sharding_constraint(jnp.tanh(x @ params["up"]), P("data", "model"))
+    return jnp.sum((hidden @ params["down"] - x) ** 2) / 8
+
+
+def typed_loss(params, x):
+    hidden = jnp.tanh(jnp.dot(x, params["up"], out_sharding=P("data", "model")))
+    y = jnp.dot(hidden, params["down"], out_sharding=P("data"))
+    return jnp.sum((y - jax.sharding.reshard(x, P("data"))) ** 2) / 8
+
+
+def place(key=None):
+    return jax.device_put(PARAMS, SPECS)
+
+
+def place_on_named_mesh(key=None):
+    mesh = make_mesh({"data": 4, "model": 2})
+    return jax.device_put(PARAMS, {name: NamedSharding(mesh, x) for name, x in SPECS.items()})
+
+
+def make_experiment(algorithm=DILOCO, loss=summed_loss, init=lambda key: PARAMS, **options):
+    def measure(params, x):
+        return {"loss": jnp.full(len(x), loss(params, x))}
+
+    evaluations = {"test": jd.tasks.evaluation.mean(measure, EXAMPLES[:32] + 1, better="lower")}
+    stream = jd.data.Stream(EXAMPLES, batch_size=32)
+    task = jd.tasks.Task(init=init, loss_fn=loss, stream=stream, evaluations=evaluations)
+    options = {"steps": STEPS, "writers": (), **options}
+    return jd.Experiment(algorithm=algorithm, task=task, **options)
+
+
+def train_in_loop(experiment, **form):
+    task = experiment.task
+    trainer = jd.execute(experiment.algorithm, task.loss_fn, **form)
+    state = trainer.init(task.init(jax.random.key(0)))
+    for step in range(experiment.steps):
+        state, _ = trainer.step(state, task.stream.batch(step))
+    return trainer.readout(state)
+
+
+def assert_same_model(model, expected):
+    for x, y in zip(jax.tree.leaves(model), jax.tree.leaves(expected), strict=True):
+        np.testing.assert_allclose(x, y, atol=2e-6)
+
+
+def read_fields(folder):
+    return json.loads((folder / "experiment.json").read_text())["fields"]
+
+
+ALL_REDUCE = jd.all_reduce(SGD)
+TWO_AXES = {"data": 4, "model": 2}
+DATA = {"worker_axis": "data"}
+CASES = {
+    "plain": (None, ALL_REDUCE, summed_loss, None, {}),
+    "axis": (None, ALL_REDUCE, summed_loss, None, DATA),
+    "diloco": (None, DILOCO, summed_loss, None, DATA),
+    "two of fsdp": (None, DILOCO, summed_loss, None, {"worker_axis": "fsdp", "workers": 2}),
+    "mesh": (TWO_AXES, ALL_REDUCE, constrained_loss, place, {}),
+    "mesh and axis": (TWO_AXES, DILOCO, constrained_loss, place, DATA),
+    "named mesh": (TWO_AXES, DILOCO, constrained_loss, place_on_named_mesh, DATA),
+    "last axis": ({"model": 2, "data": 4}, DILOCO, constrained_loss, place, DATA),
+    "shared devices": (TWO_AXES, DILOCO, constrained_loss, place, {**DATA, "workers": 8}),
+    "halves": (TWO_AXES, ALL_REDUCE, constrained_loss, place, {**DATA, "workers": 2}),
+    "explicit": (TWO_AXES, ALL_REDUCE, typed_loss, place, {}),
+    "explicit and axis": (TWO_AXES, DILOCO, typed_loss, place, DATA),
+    "axis named worker": ({"worker": 4, "model": 2}, DILOCO, summed_loss, place, {}),
+}
+ALWAYS = "plain", "axis", "mesh and axis", "explicit"
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(x, marks=pytest.mark.medium if x in ALWAYS else pytest.mark.slow) for x in CASES],
+)
+def test_a_run_gives_the_model_of_its_loop(name, tmp_path):
+    sizes, algorithm, loss, init, form = CASES[name]
+    kind = AxisType.Explicit if loss is typed_loss else AxisType.Auto
+    seen = []
+
+    def look(model, step):
+        seen.append(model["up"].sharding)
+        return {"loss": loss(model, EXAMPLES[:32])}
+
+    with jax.set_mesh(make_mesh(sizes, kind)) if sizes else contextlib.nullcontext():
+        callbacks = [jd.Callback(look, every=STEPS)]
+        init = init or (lambda key: PARAMS)
+        experiment = make_experiment(algorithm, loss, init, callbacks=callbacks, **form)
+        outcome = jd.train(experiment, tmp_path, verbose=False)
+        expected = train_in_loop(experiment, **form)
+        test_loss = loss(expected, EXAMPLES[:32] + 1)
+        assert_same_model(outcome.model, expected)
+
+    np.testing.assert_allclose(outcome.last["test/loss"], test_loss, rtol=1e-5)
+    if sizes:
+        assert seen[0].shard_shape((8, 16)) == (8, 8)
+
+
+@pytest.mark.medium
+def test_dropout_and_batch_statistics_of_a_plain_run_are_those_of_its_loop(tmp_path):
+    def init(key):
+        rngs = nnx.Rngs(0)
+        layers = nnx.Linear(8, 8, rngs=rngs), nnx.BatchNorm(8, rngs=rngs)
+        return nnx.Sequential(*layers, nnx.Dropout(0.5, rngs=rngs))
+
+    def loss(model, x, key):
+        return jnp.mean((model(x + jax.random.normal(key, x.shape)) - x) ** 2)
+
+    task = jd.tasks.Task(init=init, loss_fn=loss, stream=jd.data.Stream(EXAMPLES, batch_size=32))
+    experiment = jd.Experiment(algorithm=ALL_REDUCE, task=task, steps=STEPS, writers=())
+    model = jd.train(experiment, tmp_path, verbose=False).model
+    kinds = nnx.Any(nnx.Param, nnx.BatchStat)
+    assert_same_model(nnx.state(model, kinds), nnx.state(train_in_loop(experiment), kinds))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("algorithm", "form", "workers"),
+    [pytest.param(DILOCO, DATA, 4, marks=pytest.mark.essential), (ALL_REDUCE, {}, 1)],
+)
+@pytest.mark.parametrize("devices", [2, pytest.param(8)])
+def test_a_run_keeps_its_workers_on_another_mesh(algorithm, form, workers, devices, tmp_path):
+    with jax.set_mesh(make_mesh({"data": 4})):
+        jd.train(make_experiment(algorithm, steps=2, **form), tmp_path, verbose=False)
+        expected = train_in_loop(make_experiment(algorithm), **form)
+
+    experiment = make_experiment(algorithm, **form)
+    with jax.set_mesh(make_mesh({"data": devices})):
+        outcome = jd.train(experiment, tmp_path, verbose=False)
+    assert_same_model(outcome.model, expected)
+    assert read_fields(tmp_path)["workers"] == workers
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+def test_a_config_sets_its_own_mesh(tmp_path, capsys):
+    source = """
+        import jax
+        from tests.run import test_global_batches as module
+
+        jax.set_mesh(module.make_mesh(module.TWO_AXES))
+
+        def experiment(*, steps: int = 4):
+            loss = module.constrained_loss
+            return module.make_experiment(loss=loss, init=module.place, steps=steps, worker_axis="data")
+    """
+    config = tmp_path / "config.py"
+    config.write_text(textwrap.dedent(source))
+    folder = str(tmp_path / "run")
+    assert main(["check", str(config)]) == 0
+    assert main(["train", str(config), "--workdir", folder, "--steps", "2"]) == 0
+    assert main(["train", str(config), "--workdir", folder]) == 0
+    assert main(["eval", folder]) == 0
+    assert main(["export", folder, "--to", str(tmp_path / "model.safetensors")]) == 0
+    assert jax.sharding.get_abstract_mesh().empty
+
+    with jax.set_mesh(make_mesh(TWO_AXES)):
+        expected = train_in_loop(make_experiment(loss=constrained_loss, init=place), **DATA)
+    assert_same_model(jd.load_model(folder).params, expected)
+
+
+@pytest.mark.medium
+def test_simulated_workers_share_a_global_stream(tmp_path):
+    experiment = make_experiment(workers=4)
+    task = experiment.task._replace(check=lambda x: np.testing.assert_equal(x.shape, (32, 8)))
+    outcome = jd.train(dataclasses.replace(experiment, task=task), tmp_path, verbose=False)
+    assert_same_model(outcome.model, train_in_loop(experiment, worker_axis="data", workers=4))
+
+
+@pytest.mark.medium
+def test_a_stream_with_an_axis_of_workers_gives_their_number(tmp_path):
+    experiment = jd.Experiment(algorithm=DILOCO, task=jd.tasks.digits(4), steps=2, writers=())
+    jd.train(experiment, tmp_path, verbose=False)
+    assert read_fields(tmp_path)["workers"] == 4
+
+
+@pytest.mark.medium
+def test_a_private_run_samples_from_a_global_stream(tmp_path):
+    privacy = jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1, ledger=tmp_path / "ledger.json")
+    experiment = make_experiment(ALL_REDUCE, privacy=privacy)
+    experiment = dataclasses.replace(experiment, task=experiment.task._replace(evaluations={}))
+    assert jd.train(experiment, tmp_path / "run", verbose=False).finished
+    status = json.loads((tmp_path / "run" / "privacy.json").read_text())
+    assert (status["records"], status["mechanisms"][0]["sampling_rate"]) == (
+        96,
+        pytest.approx(1 / 3),
+    )
+
+
+class StreamWithoutWorkers:
+    def batch(self, step):
+        return EXAMPLES.reshape(4, -1, 8)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({}, "diloco needs workers here.*write worker_axis='data'"),
+        (
+            {"worker_axis": "data", "workers": 3},
+            "3 workers cannot share evenly; write batch_size=33",
+        ),
+        ({"mesh": make_mesh({"x": 2}), "worker_axis": "data"}, "the mesh has the axes"),
+        ({"mesh": make_mesh({"x": 2}), "workers": 2}, "write worker_axis='x'"),
+        (
+            {"mesh": make_mesh({"x": 2}), "worker_axis": "x"}
+            | {"execution": jd.Execution(model_axes=(("fsdp", 2),))},
+            "leave out model_axes",
+        ),
+    ],
+)
+def test_an_experiment_whose_workers_are_unclear_is_rejected(options, message, tmp_path):
+    with pytest.raises(jd.Refused, match=message):
+        jd.train(make_experiment(**options), tmp_path / "run", verbose=False)
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_users_stream_must_say_whether_it_has_an_axis_of_workers():
+    task = make_experiment().task._replace(stream=StreamWithoutWorkers())
+    with pytest.raises(jd.Refused, match="give it the attribute workers = 4"):
+        jd.Experiment(algorithm=DILOCO, task=task, steps=2, workers=4)
