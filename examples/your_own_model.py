@@ -1,15 +1,15 @@
 """Trains the same network written in plain JAX, in Flax Linen and in Flax NNX.
 
-    python examples/your_own_model.py [--workers 8] [--steps 100]
+    python examples/your_own_model.py [--steps 100]
 
 jaxdist needs two things from a model: its parameters, as any pytree of arrays, and a pure function from
 parameters and images to logits.
 
 It prints:
 
-    plain JAX  test accuracy 0.953
+    plain JAX  test accuracy 0.956
     Linen      test accuracy 0.956
-    NNX        test accuracy 0.950
+    NNX        test accuracy 0.953
 """
 
 import jax
@@ -49,20 +49,19 @@ def make_nnx_model(key):
     return model, lambda model, x: model(x)
 
 
-def train_and_evaluate(params, apply_fn, *, workers: int, steps: int) -> float:
+def train_and_evaluate(params, apply_fn, *, steps: int) -> float:
     """Trains a model on the digits and returns its test accuracy."""
     digits = jd.data.digits.load()
     images = digits.train_images.reshape(-1, 64) / np.float32(16)
-    shards = jd.data.split.iid(digits.train_labels, workers, seed=0)
     examples = {"image": images, "label": digits.train_labels}
-    stream = jd.data.Stream(examples, shards, batch_size=32, seed=0)
+    stream = jd.data.Stream(examples, batch_size=256)
 
     def loss_fn(params, batch, key):
         logits = apply_fn(params, batch["image"])
         losses = optax.softmax_cross_entropy_with_integer_labels(logits, batch["label"])
         return losses.mean(), {}
 
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1, momentum=0.9)), loss_fn, workers=workers)
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1, momentum=0.9)), loss_fn)
     state = trainer.init(params)
     for step in range(steps):
         state, _ = trainer.step(state, stream.batch(step))
@@ -72,12 +71,12 @@ def train_and_evaluate(params, apply_fn, *, workers: int, steps: int) -> float:
     return (predictions == digits.test_labels).mean()
 
 
-def main(*, workers: int = 8, steps: int = 100) -> None:
+def main(*, steps: int = 100) -> None:
     """Trains the three models and prints their accuracies."""
     models = {"plain JAX": make_jax_model, "Linen": make_linen_model, "NNX": make_nnx_model}
     for name, make_model in models.items():
         params, apply_fn = make_model(jax.random.key(0))
-        accuracy = train_and_evaluate(params, apply_fn, workers=workers, steps=steps)
+        accuracy = train_and_evaluate(params, apply_fn, steps=steps)
         jd.processes.print_once(f"{name:9}  test accuracy {accuracy:.3f}")
 
 

@@ -18,21 +18,20 @@ def check_batch(batch: Any, *, classes: int | None = None) -> None:
     """Raises an error if a batch is not fit for training.
 
     Args:
-      batch: a pytree of arrays, leaves `[workers, batch, ...]`.
+      batch: a pytree of arrays.
       classes: the number of classes: leaves named `label` must hold integers from 0 to classes - 1. None
         skips this check, for losses that use other labels, such as -100 for ignored tokens.
 
     Raises:
       Refused: the batch has no examples, values that are not finite numbers, or labels out of range. The
-        message names the leaf and the worker.
+        message names the leaf and the index.
     """
     check_examples(batch)
     for path, array in _list_arrays(batch):
         name = f"batch{jax.tree_util.keystr(path)}"
         if array.dtype.kind in "fcV" and not (finite := np.isfinite(array)).all():
-            worker = int(np.argwhere(~finite)[0][0])
             raise Refused(
-                f"{name} holds {array[~finite][0]} in the rows of worker {worker}: expected "
+                f"{name} holds {array[~finite][0]} at {np.argwhere(~finite)[0].tolist()}: expected "
                 "finite numbers; write np.nan_to_num(x), or, if the loss ignores these values, "
                 "jd.tasks.Task(..., check=lambda batch: None)"
             )
@@ -40,9 +39,8 @@ def check_batch(batch: Any, *, classes: int | None = None) -> None:
         if classes is not None and labeled and array.dtype.kind in "iu":
             bad = (array < 0) | (array >= classes)
             if bad.any():
-                worker = int(np.argwhere(bad)[0][0])
                 raise Refused(
-                    f"{name} holds {array[bad][0]} in the rows of worker {worker}: expected "
+                    f"{name} holds {array[bad][0]} at {np.argwhere(bad)[0].tolist()}: expected "
                     f"0 to {classes - 1}; write np.unique(labels, return_inverse=True)[1]"
                 )
 

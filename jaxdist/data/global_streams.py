@@ -146,3 +146,13 @@ class GlobalBatches:
         """The batch of one step; see `jd.data.Stream.batch`."""
         check_no_workers(workers)
         return jax.tree.map(lambda x: x[0], self.stream.batch(step, examples=examples))
+
+    def _divide(self, workers: int, batch_axes: PyTree) -> Any:
+        return self.stream if workers == 1 else DividedBatches(self, workers, batch_axes)
+
+
+def unwrap_stream(stream: Any) -> Any:
+    """The stream that makes the batches which these classes only rearrange."""
+    while isinstance(stream, DividedBatches | GlobalBatches):
+        stream = stream.stream
+    return stream

@@ -11,6 +11,7 @@ import numpy as np
 
 from jaxdist.data import aligned_arrays
 from jaxdist.data.adapters.source_stream import SourceStream
+from jaxdist.data.global_streams import DividedBatches, GlobalBatches
 from jaxdist.data.parallel.mapping import MappedStream
 from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.stream import Stream
@@ -33,6 +34,11 @@ def is_streaming(stream: Any) -> bool:
 
 def redundant_reads(stream: Any, trainer: Trainer) -> str:
     """A warning if this process also reads the rows of other processes; otherwise empty."""
+    if isinstance(stream, DividedBatches) and stream.reads_all and jax.process_count() > 1:
+        return (
+            "every process loads whole batches; to load only its own rows, give the stream a batch_size, and "
+            "write batch(step, *, examples=None) for a slice of them"
+        )
     if len(trainer.local_workers) == trainer.workers:
         return ""
     every = f"every process loads the batches of all {trainer.workers} workers"
@@ -91,7 +97,7 @@ def resumed_batch(
 @contextlib.contextmanager
 def close_loaders(stream: Any) -> Iterator[None]:
     """Ends the worker processes of a stream's DataLoaders after the block."""
-    while isinstance(stream, ProcessLocal | MappedStream):
+    while isinstance(stream, ProcessLocal | MappedStream | DividedBatches | GlobalBatches):
         stream = stream.stream
     try:
         yield

@@ -30,7 +30,7 @@ from jaxdist.processes import threads
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.user_layout import UserLayout
 from jaxdist.storage.stored_run import StoredRun
-from jaxdist.tasks.base import Task
+from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.type_aliases import PyTree, Resume
 from jaxdist.worker import AXIS
 
@@ -127,11 +127,18 @@ def _divide_task(experiment: Experiment, workers: int) -> Task:
         divided = _shard_records(stream, workers)
     else:
         divided = divide_stream(stream, workers, batch_axes=batch_axes)
+    evaluations = {name: _divide_evaluation(x, workers) for name, x in task.evaluations.items()}
     return task._replace(
         stream=divided,
+        evaluations=evaluations,
         check=task.check and partial(_call_with_global_batch, task.check, batch_axes),
         preview=task.preview and partial(_call_with_global_batch, task.preview, batch_axes),
     )
+
+
+def _divide_evaluation(evaluation: Evaluation, workers: int) -> Evaluation:
+    size = evaluation.training_batch_size
+    return evaluation._replace(training_batch_size=size and max(size // workers, 1))
 
 
 def _shard_records(stream: Stream, workers: int) -> Stream:

@@ -76,7 +76,7 @@ class Evaluation(NamedTuple):
         `{"accuracy": "higher", "loss": "lower"}`. Metrics without a direction have no worst worker.
       every: steps between two evaluations. None means the experiment's `evaluate_every`. There is always one
         after the last step.
-      training_batch_size: the examples of a worker in a training step. A run then regroups the batches into
+      training_batch_size: the `batch_size` of the task's stream. A run then regroups the batches into
         microbatches of the step's size, which are known to fit. None means that it takes them as they are.
       pooling: what a site shares with `jd.Joint(share_metrics=True)`. None means the merged results with
         `merge="sum"`, and nothing with `merge="stack"`.

@@ -252,7 +252,7 @@ def test_a_stream_remembers_two_orders_a_worker_at_most():
     ("change", "message"),
     [
         ({"shards": [[0, 1], []]}, "worker 1 is empty.*fewer workers"),
-        ({"shards": []}, "shards is empty"),
+        ({"shards": [], "visit": lambda step: [0]}, "there are none"),
         ({"shards": [[0, 10]]}, "worker 0 has indices from 0 to 10.*from 0 to 9"),
         ({"shards": [[-1, 1]]}, "worker 0 has indices from -1"),
         ({"shards": [[True, False]]}, "worker 0 has shape.*np.flatnonzero"),

@@ -196,5 +196,5 @@ def test_a_short_last_batch_gets_a_warning_only_if_the_workers_cannot_share_it(t
     loader = torch_data.DataLoader(range(10), 8, sampler=Shuffler())
     stream = jd.data.from_torch(loader, workers=2)
     assert [stream.batch(step).shape for step in range(3)] == [(2, 4), (2, 1), (2, 4)]
-    with pytest.raises(jd.Refused, match=r"step 1 has only 2 examples.*drop_last=True"):
+    with pytest.warns(jd.ResultWarning, match="short last batch may fail at step 1"):
         jd.data.from_torch(loader, workers=4)

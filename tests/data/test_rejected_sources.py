@@ -140,7 +140,7 @@ BAD = [
         "epoch 0 of the source has no batch",
     ),
     (lambda: batches(TWO).batch(-1), "batch\\(-1\\)"),
-    (lambda: jd.data.from_grain(GRAIN), "workers=None.*write jd.data.from_grain\\(source, workers"),
+    (lambda: jd.data.from_grain([]), "the list is empty"),
     (lambda: jd.data.from_grain(GRAIN, workers=0), "workers=0"),
     (lambda: jd.data.from_grain([1, 2], workers=2), "is a list: expected a grain.MapDataset"),
     (lambda: jd.data.from_iterable(3, workers=2), "is a int: expected an iterable"),

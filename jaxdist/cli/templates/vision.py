@@ -1,7 +1,7 @@
-"""Eight workers learn to classify images, each from its own share of them.
+"""Classifies images with data parallelism, on all devices.
 
     jaxdist train vision.py
-    jaxdist train vision.py --workers 4 --steps 2000 --workdir runs/longer
+    jaxdist train vision.py --steps 2000 --workdir runs/longer
 
 To get started, replace the images in `load`, then the model. `jaxdist check vision.py` finds mistakes in
 seconds.
@@ -37,7 +37,7 @@ def load() -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
     return train, {"image": digits.test_images, "label": digits.test_labels}
 
 
-def task(workers: int, *, batch_size: int, seed: int) -> jd.tasks.Task:
+def task(*, batch_size: int, seed: int) -> jd.tasks.Task:
     """Data, loss and metrics."""
     train, test = load()
     model = Model(classes=1 + int(max(train["label"].max(), test["label"].max())))
@@ -46,43 +46,38 @@ def task(workers: int, *, batch_size: int, seed: int) -> jd.tasks.Task:
     def logits(params: Any, batch: Any) -> Any:
         return model.apply({"params": params}, batch["image"].astype(jnp.float32) / white)
 
-    def loss_fn(params: Any, batch: Any, key: Any) -> Any:  # one worker, on its own examples
+    def loss_fn(params: Any, batch: Any, key: Any) -> Any:
         losses = optax.softmax_cross_entropy_with_integer_labels(
             logits(params, batch), batch["label"]
         )
         return losses.mean(), {}
 
-    shards = jd.data.split.iid(train["label"], workers, seed=seed)
     return jd.tasks.Task(
         init=lambda key: model.init(key, jnp.zeros((1, *train["image"].shape[1:])))["params"],
         loss_fn=loss_fn,
-        stream=jd.data.Stream(train, shards, batch_size=batch_size, seed=seed),
+        stream=jd.data.Stream(train, batch_size=batch_size, seed=seed),
         evaluations={"test": jd.tasks.evaluation.accuracy(logits, test)},
     )
 
 
 def experiment(
     *,
-    workers: int = 8,
     learning_rate: float = 0.1,
-    batch_size: int = 32,
+    batch_size: int = 256,
     steps: int = 600,
     seed: int = 0,
 ) -> jd.Experiment:
     """Trains an image classifier with data parallelism.
 
     Args:
-      workers: the number of workers
       learning_rate: the learning rate of the optimizer
-      batch_size: examples per worker and step
+      batch_size: the examples of a step, on all devices together
       steps: the steps of the whole run
       seed: of the parameters and the order of the data
     """
     return jd.Experiment(
         algorithm=jd.all_reduce(optax.sgd(learning_rate, momentum=0.9)),
-        task=task(workers, batch_size=batch_size, seed=seed),
+        task=task(batch_size=batch_size, seed=seed),
         steps=steps,
-        workers=workers,
         seed=seed,
-        execution=jd.Execution(spread_examples="auto"),
     )

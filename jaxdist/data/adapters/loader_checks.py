@@ -40,8 +40,8 @@ def check_ranks(loaders: Sequence[Any]) -> None:
         )
 
 
-def check_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
-    """Rejects a loader that is read in order, if its workers cannot share its last batch."""
+def warn_of_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
+    """Warns if a loader that is read in order ends its epochs with a batch that its workers cannot share."""
     batch_size = getattr(loader, "batch_size", None)
     if not batch_size or getattr(loader, "drop_last", False):
         return
@@ -50,10 +50,7 @@ def check_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:
         # The batches of several loaders or processes must also fit each other.
         is_alone = is_only and not jax.distributed.is_initialized()
         if steps and rest and (rest % workers or not is_alone):
-            raise Refused(
-                f"the loader's batch of step {steps} has only {rest} examples: expected one that the workers "
-                "can share; write DataLoader(..., drop_last=True)"
-            )
+            warn(f"the loader's short last batch may fail at step {steps}; write drop_last=True")
 
 
 def check_sharding(batches: Iterator[Any], loader: Any, *, name: str) -> Iterator[Any]:

@@ -172,7 +172,7 @@ def _read_in_order(
     loader: Any, refusal: str, *, workers: int, is_only: bool, is_unordered: bool = True
 ) -> Reader:
     """Iterates over a loader that cannot be positioned, epoch by epoch."""
-    loader_checks.check_short_batch(loader, workers=workers, is_only=is_only)
+    loader_checks.warn_of_short_batch(loader, workers=workers, is_only=is_only)
     if loader_processes.has_processes(loader):
         loader = loader_processes.copy_loader(loader)
 

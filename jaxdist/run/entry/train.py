@@ -85,7 +85,7 @@ def train(
     Example:
       >>> import tempfile, jaxdist as jd, optax
       >>> algorithm = jd.all_reduce(optax.sgd(0.1))
-      >>> experiment = jd.Experiment(algorithm=algorithm, task=jd.tasks.digits(4), steps=2)
+      >>> experiment = jd.Experiment(algorithm=algorithm, task=jd.tasks.digits(), steps=2)
       >>> with tempfile.TemporaryDirectory() as folder:
       ...     outcome = jd.train(experiment, folder, verbose=False)
       >>> outcome.step, outcome.finished

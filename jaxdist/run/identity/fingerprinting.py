@@ -13,6 +13,7 @@ import jax
 import numpy as np
 
 from jaxdist.adapter.split_model import split
+from jaxdist.data.global_streams import unwrap_stream
 from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.stream import Stream
 from jaxdist.execution.sharding.sharded_init import TracedParams
@@ -100,6 +101,7 @@ def project_arrays(arrays: Iterable[Any]) -> list[float]:
 
 def _digest_stream_code(stream: Any) -> str:
     """The digests of those functions of a stream that a user may have written."""
+    stream = unwrap_stream(stream)
     is_from_user = not type(stream).__module__.startswith("jaxdist.")
     digest = digests.digest_function(stream.batch) if is_from_user else ""
     if isinstance(stream, Stream):

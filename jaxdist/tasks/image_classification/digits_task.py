@@ -12,7 +12,7 @@ Model = Literal["mlp", "resnet", "vit", "inception"]
 
 
 def digits(
-    workers: int,
+    workers: int | None = None,
     *,
     model: Model | Any = "mlp",
     batch_size: int = 32,
@@ -25,11 +25,11 @@ def digits(
     """Classifies handwritten digits: 1,437 training and 360 test images of 8x8.
 
     Args:
-      workers: the number of workers that share the training images.
+      workers: the number of workers that share the training images. None gives global batches.
       model: `"mlp"`: one hidden layer of 64 units, 4,810 parameters; `"resnet"`: three residual blocks,
         77,754; `"vit"`: two transformer blocks on 16 patches, 58,138; `"inception"`: two modules, 19,210.
         Or a model of your own, as in `jd.tasks.images`.
-      batch_size: images per worker and step.
+      batch_size: the images of a step; with `workers`, those of each worker.
       split: `"iid"`: at random; `"by_label"`: sorted by digit and cut into shards; `"dirichlet"`: in between.
       concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
         different.
@@ -39,14 +39,15 @@ def digits(
       local_steps: steps per round; a new cohort is drawn in each round.
 
     Returns:
-      A `Task`. Batches are `image`, uint8 [workers, batch_size, 8, 8, 1], and `label`, int32.
+      A `Task`. Batches are `image`, uint8 [(workers,) batch_size, 8, 8, 1], and `label`, int32.
 
     Raises:
       Refused: the model or the split is unknown, or `workers` or `batch_size` is not positive.
 
     Example:
-      >>> task = digits(4, split="by_label")
-      >>> task.stream.batch(0)["label"].shape
+      >>> digits().stream.batch(0)["label"].shape
+      (32,)
+      >>> digits(4, split="by_label").stream.batch(0)["label"].shape
       (4, 32)
     """
     networks: dict[str, Any] = {
@@ -64,11 +65,13 @@ def digits(
     }
     if isinstance(model, str) and model not in networks:
         raise Refused(f"model={model!r} is unknown; write one of {', '.join(get_args(Model))}")
+    if workers is None and (split != "iid" or cohort is not None):
+        raise Refused("a split or a cohort needs the number of workers; write digits(8, ...)")
     loaded = data.digits.load()
     task = images(
         {"image": loaded.train_images, "label": loaded.train_labels},
         {"image": loaded.test_images, "label": loaded.test_labels},
-        workers=workers,
+        workers=1 if workers is None else workers,
         batch_size=batch_size,
         split=split,
         concentration=concentration,
@@ -79,4 +82,7 @@ def digits(
         visit=None if cohort is None else lambda step: cohort(step // local_steps),
         class_names=[*"0123456789"],
     )
+    if workers is None:
+        stream = data.Stream(task.stream.examples, batch_size=batch_size, seed=seed)
+        task = task._replace(stream=stream)
     return name_data_set(task, "digits")

@@ -22,7 +22,7 @@ from support.second_runs import (
 import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.dp_sgd import sampling
-from jaxdist.run.identity.field_classes import FIELD_CLASSES
+from jaxdist.run.identity.field_classes import FIELD_CLASSES, TRANSLATED
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -125,7 +125,7 @@ def list_fields():
 
 def test_each_field_has_a_class_and_a_case():
     assert {*FIELD_CLASSES} == list_fields() | {"execution.fsdp"}
-    assert {*HARMLESS, *NOTICED, *HARMLESS_WITH_PARTNER} == list_fields()
+    assert {*HARMLESS, *NOTICED, *HARMLESS_WITH_PARTNER, *TRANSLATED} == list_fields()
 
 
 def choose_base(name):
