@@ -1,7 +1,7 @@
 """Tells streams of global batches from those with an axis of workers, and gives the first that axis."""
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -127,12 +127,16 @@ class DividedBatches:
 
 
 class GlobalBatches:
-    """The batches of a stream for one worker, without the axis of that worker."""
+    """The batches of a stream for one worker, without the axis of that worker.
+
+    `divide(workers)` makes the stream for several workers, if there is a better one than `DividedBatches`.
+    """
 
     workers = None
 
-    def __init__(self, stream: Any) -> None:
+    def __init__(self, stream: Any, *, divide: Callable[[int], Any] | None = None) -> None:
         self.stream = stream
+        self._make_divided = divide
 
     def __getattr__(self, name: str) -> Any:
         if name in (*FORWARDED, "batch_size", "epoch_steps"):
@@ -148,7 +152,11 @@ class GlobalBatches:
         return jax.tree.map(lambda x: x[0], self.stream.batch(step, examples=examples))
 
     def _divide(self, workers: int, batch_axes: PyTree) -> Any:
-        return self.stream if workers == 1 else DividedBatches(self, workers, batch_axes)
+        if workers == 1:
+            return self.stream
+        if self._make_divided is not None and batch_axes == 0:
+            return self._make_divided(workers)
+        return DividedBatches(self, workers, batch_axes)
 
 
 def unwrap_stream(stream: Any) -> Any:

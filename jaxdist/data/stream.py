@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -68,6 +68,8 @@ class Stream:
     seed: int = field(default=0, kw_only=True)
     visit: Callable[[int], Sequence[int] | np.ndarray] | None = field(default=None, kw_only=True)
     is_iid: bool = field(default=False, kw_only=True)
+    # So many workers each get `batch_size` consecutive rows of the only shard; see `divide_stream`.
+    _parts: int | None = field(default=None, kw_only=True, repr=False)
     # A cache of each shard's latest two permutations, because a batch may span two epochs. Drawing a
     # permutation costs as much as gathering an epoch.
     _orders: list[dict[int, np.ndarray]] = field(init=False, repr=False)
@@ -100,7 +102,7 @@ class Stream:
     @property
     def workers(self) -> int | Any:
         """The number of workers; None if the batches are global."""
-        return len(self.shards if self.visit is None else self.visit(0)) or None
+        return self._parts or len(self.shards if self.visit is None else self.visit(0)) or None
 
     def batch(
         self, step: int, *, workers: Sequence[int] | None = None, examples: slice | None = None
@@ -149,14 +151,15 @@ class Stream:
                 f"start={start} and count={count}: expected a step of at least 0 and one or more "
                 "batches; write stream.batches(0, 10)"
             )
-        return self._find_indices(start, count, workers)
-
-    def _find_indices(self, start: int, count: int, workers: Sequence[int] | None) -> np.ndarray:
         if self.workers is None:
             check_no_workers(workers)
             return self._walk(0, start * self.batch_size, count * self.batch_size).reshape(
                 count, -1
             )
+        if self._parts is not None:
+            size = self._parts * self.batch_size
+            rows = self._walk(0, start * size, count * size).reshape(count, self._parts, -1)
+            return rows if workers is None else rows[:, list(workers)]
         if self.visit is not None:
             steps = range(start, start + count)
             return np.stack([self._visited(self.visit(step), step, workers) for step in steps])
@@ -207,32 +210,12 @@ class Stream:
         if batch_axes != 0:
             return DividedBatches(self, workers, batch_axes)
         batch_size = count_worker_examples(self.batch_size, workers)
-        return DividedStream(
-            self.examples,
-            [self._all_examples],
-            batch_size=batch_size,
-            seed=self.seed,
-            parts=workers,
-        )
+        return replace(self, shards=[self._all_examples], batch_size=batch_size, _parts=workers)
 
 
-@dataclass(frozen=True, eq=False)
-class DividedStream(Stream):
-    """The global batches of one shard, of which each worker gets `batch_size` consecutive rows."""
-
-    parts: int = field(kw_only=True)
-
-    _returns_new_arrays = True
-
-    @property
-    def workers(self) -> int:
-        """The number of workers."""
-        return self.parts
-
-    def _find_indices(self, start: int, count: int, workers: Sequence[int] | None) -> np.ndarray:
-        size = self.parts * self.batch_size
-        rows = self._walk(0, start * size, count * size).reshape(count, self.parts, -1)
-        return rows if workers is None else rows[:, list(workers)]
+def has_own_shards(stream: Any) -> bool:
+    """Whether a stream is a `Stream` in which each worker has a shard, and no part of a global batch."""
+    return type(stream) is Stream and stream._parts is None and bool(stream.shards)
 
 
 def convert_examples(examples: PyTree) -> PyTree:

@@ -12,7 +12,7 @@ import jax
 from jaxdist import limits
 from jaxdist.data.process_local import ProcessLocal
 from jaxdist.data.record_stream import RecordStream
-from jaxdist.data.stream import Stream
+from jaxdist.data.stream import has_own_shards
 from jaxdist.errors import Refused
 from jaxdist.run.experiment import Experiment
 from jaxdist.sites.settings import Agreed
@@ -83,6 +83,7 @@ def stream_of(stream: Any, mine: range) -> Any:
     Only their rows are read if the stream supports that.
 
     >>> import numpy as np
+    >>> from jaxdist.data.stream import Stream
     >>> stream = Stream(np.arange(4), [[0], [1], [2], [3]], batch_size=1, seed=0)
     >>> stream_of(stream, range(2, 4)).batch(0).tolist()
     [[2], [3]]
@@ -91,7 +92,7 @@ def stream_of(stream: Any, mine: range) -> Any:
         return dataclasses.replace(stream, workers=len(mine))
     if isinstance(stream, RecordStream):
         return dataclasses.replace(stream, order=stream_of(stream.order, mine))
-    if type(stream) is Stream:
+    if has_own_shards(stream):
         shards = stream.visit or (lambda step: range(len(stream.shards)))
         return dataclasses.replace(stream, visit=lambda step: shards(step)[mine.start : mine.stop])
     keywords = inspect.signature(stream.batch).parameters

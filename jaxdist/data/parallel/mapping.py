@@ -11,7 +11,6 @@ import numpy as np
 from jaxdist.data.batches import check_share, convert_tensors
 from jaxdist.data.global_streams import (
     FORWARDED,
-    DividedBatches,
     GlobalBatches,
     divide_stream,
     has_global_batches,
@@ -64,7 +63,8 @@ def map_examples(stream: Any, function: MapExample, *, seed: int = 0) -> Any:
             "batch_size=32)"
         )
     if has_global_batches(stream):
-        return MappedGlobalStream(stream, Mapper(function), seed=check_seed(seed))
+        divide = partial(_map_divided, stream, Mapper(function), check_seed(seed))
+        return GlobalBatches(divide(1), divide=divide)
     return MappedStream(stream, Mapper(function), seed=check_seed(seed))
 
 
@@ -210,20 +210,8 @@ class MappedStream:
         return Job(examples, seeds)
 
 
-class MappedGlobalStream(GlobalBatches):
-    """The result of `map_examples` for a stream of global batches."""
-
-    def __init__(self, source: Any, mapper: Mapper, *, seed: int) -> None:
-        self._source = source
-        self._mapper = mapper
-        self._seed = seed
-        super().__init__(self._divide(1, batch_axes=0))
-
-    def _divide(self, workers: int, batch_axes: PyTree) -> Any:
-        if batch_axes != 0:
-            return DividedBatches(self, workers, batch_axes)
-        stream = divide_stream(self._source, workers)
-        return MappedStream(stream, self._mapper, seed=self._seed, is_divided=True)
+def _map_divided(stream: Any, mapper: Mapper, seed: int, workers: int) -> MappedStream:
+    return MappedStream(divide_stream(stream, workers), mapper, seed=seed, is_divided=True)
 
 
 def _read_workers(stream: Any, step: int, workers: Sequence[int], *, can_select: bool) -> PyTree:

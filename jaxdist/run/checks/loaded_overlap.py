@@ -11,6 +11,7 @@ import jax
 import numpy as np
 
 from jaxdist.data.batches import convert_tensors
+from jaxdist.data.global_streams import unwrap_stream
 from jaxdist.data.stream import Stream
 from jaxdist.run.checks import evaluation_data
 from jaxdist.run.checks.evaluation_data import Arrays
@@ -40,7 +41,7 @@ class LoadedOverlap:
         self._evaluations = task.evaluations
         self._watched: set[str] = set()
         # The streams of jaxdist's own tasks compare their files when they find them.
-        has_own_check = type(task.stream).__module__.startswith("jaxdist.tasks")
+        has_own_check = type(unwrap_stream(task.stream)).__module__.startswith("jaxdist.tasks")
         if experiment.privacy is None and not has_own_check:
             self._watched = _list_uncompared(task, checked) - set(reported)
 

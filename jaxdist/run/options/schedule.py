@@ -3,6 +3,7 @@
 import dataclasses
 import math
 
+import jax
 import optax
 
 from jaxdist.data.stream import Stream
@@ -99,5 +100,5 @@ def _count_epoch_steps(task: Task) -> float:
             "--epochs: the length of this task's data is unknown; write --steps, or "
             "task._replace(epoch_steps=[examples / (workers * batch_size)])"
         )
-    examples = sum(len(shard) for shard in stream.shards)
-    return examples / (stream.workers * stream.batch_size)
+    examples = sum(map(len, stream.shards)) or len(jax.tree.leaves(stream.examples)[0])
+    return examples / ((stream.workers or 1) * stream.batch_size)

@@ -4,13 +4,17 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.data.stream import Stream
+from jaxdist.data.stream import Stream, has_own_shards
 
 
 def describe_reshuffling(old: Any, new: Any, step: int) -> str:
     """A warning for a run that switches from one stream to another at a step; empty if it loses nothing."""
+    is_divided = all(type(x) is Stream and not has_own_shards(x) for x in (old, new))
+    if is_divided and old.workers * old.batch_size == new.workers * new.batch_size:
+        return ""  # The global batches stay the same.
+
     change = f"with {new.workers} workers instead of {old.workers}"
-    if not all(isinstance(stream, Stream) and stream.visit is None for stream in (old, new)):
+    if not all(has_own_shards(stream) and stream.visit is None for stream in (old, new)):
         return (
             f"{change} the data may have another order, so examples of the first {step:,} steps may repeat "
             "and others may be missed; they cannot be counted for this stream"

@@ -26,8 +26,10 @@ def preview(batch: Mapping[str, Any], *, tokenizer: Any, is_bytes: bool) -> str:
     >>> preview(batch, tokenizer=None, is_bytes=True)
     'Hi ⟦Ho⟧ (and 1 more that the loss does not count)'
     """
-    row = np.asarray(batch["bytes" if "bytes" in batch else "tokens"])[0, 0]
-    weights = np.asarray(batch["weight"])[0, 0] if "weight" in batch else np.ones(len(row) - 1)
+    rows = np.asarray(batch["bytes" if "bytes" in batch else "tokens"])
+    first = (0,) * (rows.ndim - 1)  # The batch may have an axis of workers.
+    row = rows[first]
+    weights = np.asarray(batch["weight"])[first] if "weight" in batch else np.ones(len(row) - 1)
     counts = np.trim_zeros(np.append(False, weights > 0), "b")
 
     def decoded(tokens: list[int]) -> str:

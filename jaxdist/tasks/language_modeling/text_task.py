@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jaxdist.data.global_streams import GlobalBatches
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama, pretrained
@@ -56,7 +57,7 @@ NO_SPLIT = (
 
 @support_stored_runs
 def text(
-    workers: int,
+    workers: int | None = None,
     *,
     model: Any = SMALL,
     batch_size: int = 8,
@@ -105,13 +106,13 @@ def text(
     nor segments. Such a model gets one chat in each row.
 
     Args:
-      workers: the number of workers that share the training data, at random.
+      workers: the number of workers that share the training data, at random. None gives global batches.
       model: a `jd.models.Llama` or `jd.models.GPT`, whose logits are computed in tiles; the default is a GPT
         of 437,760 parameters. Or any other model that maps tokens [batch, length] to logits: a module of
         Flax Linen, NNX or Equinox, a function `model(key)` that makes a module of NNX or Equinox, or with
         `params` a function `model(params, tokens)`. It gets further arguments as `forward` does, and may
         return a tuple that begins with the logits.
-      batch_size: rows per worker and step.
+      batch_size: the rows of a step; with `workers`, those of each worker.
       file: a path, a pattern, the folder of a data set, several of these, or a sequence of dicts such as a
         Hugging Face `Dataset`. Files may be plain text, JSON or Parquet, and may be compressed. None means
         the Python language reference, which depends on the version of Python (see `jd.data.text.load`).
@@ -172,8 +173,8 @@ def text(
         rows then have another order; see docs/scale/streaming.md.
 
     Returns:
-      A `Task`. Batches have `tokens`, integers [workers, batch_size, context + 1]; for a `GPT` on bytes their
-      name is `bytes`. Chats and paragraphs also have `weight`, float32 [workers, batch_size, context], and
+      A `Task`. Batches have `tokens`, integers [(workers,) batch_size, context + 1]; for a `GPT` on bytes
+      their name is `bytes`. Chats and paragraphs also have `weight`, float32 with one column less, and
       chats and records that contain the end token have `segments` of that shape.
 
     Raises:
@@ -186,6 +187,8 @@ def text(
       (4, 8, 65)
     """
     size = _context(model, context)
+    if workers is None and (private or sites > 1):
+        raise Refused("private= and sites= need the number of workers; write jd.tasks.text(2, ...)")
     language_models.check_params(params)
     adapter = language_models.Lora(lora_rank, frozen_dtype, lora_alpha, lora_layers)
     if forward is None or adapter != language_models.Lora():  # a `forward` may apply LoRA itself
@@ -230,7 +233,9 @@ def text(
     if end_token is not None and end_token >= network.vocabulary:
         raise Refused(f"end_token={end_token}: expected a token from 0 to {network.vocabulary - 1}")
     how = corpus.Reading(size, network.vocabulary, tokenizer, special, held_out, options)
-    order = text_data.Order(workers, batch_size, seed, sites, test_windows)
+    order = text_data.Order(
+        1 if workers is None else workers, batch_size, seed, sites, test_windows
+    )
     is_plain = all(x is None for x in (tokens, held_out, end_token)) and sites == 1 and not template
     if paragraphs and not is_plain:
         raise Refused(
@@ -257,6 +262,8 @@ def text(
         loaded.read.append(NO_EVALUATION)
         warn(NO_EVALUATION, stacklevel=3)
     task = _task(model, network, loaded, batch_size, is_trained=params is not None)
+    if workers is None:
+        task = task._replace(stream=GlobalBatches(task.stream))
     if private:
         task = task._replace(not_private="", privacy_unit="chat", clip_norm=1.0)
         if isinstance(model, GPT | Llama) and forward is None:

@@ -16,6 +16,8 @@ from jax.sharding import PartitionSpec as P
 
 import jaxdist as jd
 from jaxdist.cli.main import main
+from jaxdist.run.mesh_layout import lay_out
+from jaxdist.run.site_experiment import share_of_site
 
 RNG = np.random.default_rng(0)
 EXAMPLES = RNG.normal(size=(96, 8)).astype(np.float32)
@@ -175,7 +177,7 @@ def test_a_run_keeps_its_workers_on_another_mesh(algorithm, form, workers, devic
 def test_a_config_sets_its_own_mesh(tmp_path, capsys):
     source = """
         import jax
-        from tests.run import test_global_batches as module
+        from tests.run import test_runs_without_workers as module
 
         jax.set_mesh(module.make_mesh(module.TWO_AXES))
 
@@ -258,3 +260,46 @@ def test_a_users_stream_must_say_whether_it_has_an_axis_of_workers():
     task = make_experiment().task._replace(stream=StreamWithoutWorkers())
     with pytest.raises(jd.Refused, match="give it the attribute workers = 4"):
         jd.Experiment(algorithm=DILOCO, task=task, steps=2, workers=4)
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+def test_a_language_model_without_workers_gives_the_model_of_its_loop(tmp_path):
+    (np.arange(5000) % 50).astype(np.uint16).tofile(tmp_path / "tokens.bin")
+    model = jd.models.Llama(vocabulary=50, layers=1, heads=2, kv_heads=1, width=16, hidden=16)
+    task = jd.tasks.text(model=model, tokens=str(tmp_path / "tokens.bin"), context=8, batch_size=8)
+    assert task.stream.batch(0)["tokens"].shape == (8, 9)
+    form = {"worker_axis": "fsdp", "workers": 2}
+    task = task._replace(samples=None)
+    experiment = jd.Experiment(algorithm=DILOCO, task=task, steps=STEPS, writers=(), **form)
+    outcome = jd.train(experiment, tmp_path / "run", verbose=False)
+    assert_same_model(outcome.model, train_in_loop(experiment, **form))
+
+
+@pytest.mark.medium
+def test_an_edit_of_a_users_global_stream_is_noticed(tmp_path):
+    class First:
+        def batch(self, step):
+            return EXAMPLES[step : step + 32]
+
+    class Second:
+        def batch(self, step):
+            return EXAMPLES[step if step < 9 else 0 :][:32]
+
+    def train(stream, steps):
+        task = make_experiment().task._replace(stream=stream, evaluations={})
+        experiment = jd.Experiment(algorithm=ALL_REDUCE, task=task, steps=steps, writers=())
+        return jd.train(experiment, tmp_path, verbose=False)
+
+    train(First(), 2)
+    with pytest.raises(jd.Refused, match="stream"):
+        train(Second(), 12)
+
+
+@pytest.mark.parametrize(("form", "workers"), [({}, 1), (DATA, 8), ({**DATA, "workers": 4}, 2)])
+def test_a_site_gets_its_part_of_each_global_batch(form, workers, tmp_path):
+    experiment = make_experiment(joint=jd.Joint(tmp_path, site=1, sites=2), **form)
+    share = share_of_site(lay_out(experiment))
+    expected = experiment.task.stream.batch(3)[16:].reshape(workers, -1, 8)
+    assert share.workers == workers
+    np.testing.assert_array_equal(share.task.stream.batch(3), expected)
