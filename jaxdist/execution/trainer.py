@@ -16,6 +16,7 @@ from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
 from jaxdist.execution import detectors, frozen, interrupts, program
 from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.checks.same_batches import SameBatches
 from jaxdist.execution.checks.trainer_checks import TrainerChecks
 from jaxdist.execution.dispatcher import Metrics, StepDispatcher
 from jaxdist.execution.evaluator import EvaluationResult, Evaluator
@@ -87,6 +88,7 @@ class Trainer:
         self._notes_layouts = self._is_spread or spec.axes.user is not None
         self._checks = TrainerChecks(spec, mesh, programs)
         self._placer = BatchPlacer(spec, mesh)
+        self._same_batches = SameBatches(spec, mesh, self._placer)
         self._dispatcher = StepDispatcher(spec, mesh)
         self._evaluator = Evaluator(spec, mesh, programs)
         self._total_bytes = TotalBytes()
@@ -450,6 +452,7 @@ class Trainer:
         check_function("metric", metric, "params", "batch")
         batch = convert_tensors(batch)
         self._checks.check_evaluation_batch(batch)
+        self._same_batches.check_evaluation(batch)
 
         checks.check_state(state)
         self._adopt_layouts(state)
@@ -500,7 +503,10 @@ class Trainer:
 
         On a single device `step` compiles once for such batches and once for those of NumPy arrays.
         """
-        return self._placer.put(self._as_arrays(batch, leading), leading=leading, for_step=False)
+        batch = self._as_arrays(batch, leading)
+        placed = self._placer.put(batch, leading=leading, for_step=False)
+        self._same_batches.check_transfer(batch, placed)
+        return placed
 
     @cached_property
     def local_workers(self) -> tuple[int, ...]:
@@ -521,10 +527,13 @@ class Trainer:
 
         layout = batch_layout(batch, leading)
         on_host = self._ready_layouts.get(layout)
-        if on_host is None:
+        if on_host is not None:
+            self._same_batches.check_step(batch, layout, leading=leading)
+        else:
             original_batch = batch
             batch = self._as_arrays(batch, leading)
             self._check_step(state, batch, leading)
+            self._same_batches.check_step(batch, layout, leading=leading)
 
             # On a single device, the jitted call transfers NumPy arrays itself.
             is_numpy = all(isinstance(x, np.ndarray) for x in jax.tree.leaves(batch))

@@ -28,7 +28,6 @@ from stand_ins.user_meshes import (
 
 import jaxdist as jd
 from jaxdist.audit import hlo, traffic
-from jaxdist.execution.checks import batch_checks
 
 SGD = optax.sgd(RATE)
 DATA_PARALLEL = jd.all_reduce(SGD)
@@ -543,24 +542,3 @@ def test_a_batch_that_the_workers_cannot_share_is_rejected(make_batch, message):
     trainer = jd.execute(LOCAL_STEPS, loss_fn, mesh=make_mesh(), worker_axis="data")
     with pytest.raises(jd.Refused, match=message):
         trainer.step(trainer.abstract_state(PARAMS), make_batch(trainer.mesh))
-
-
-@pytest.mark.parametrize("call", ["step", "evaluate"])
-def test_the_processes_wait_for_each_other_at_ever_fewer_batches(call, monkeypatch):
-    compared = []
-    monkeypatch.setattr(
-        batch_checks, "check_same_in_all_processes", lambda batch, mesh: compared.append(batch[0])
-    )
-
-    def measure(params, batch, key=None):
-        return jnp.mean(params * batch)
-
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.0)), measure)
-    state = trainer.init(np.float32(1))
-    for number in range(1, 10):
-        batch = np.full(8, number, np.float32)
-        if call == "step":
-            state, _ = trainer.step(state, batch)
-        else:
-            trainer.evaluate(state, measure, batch)
-    assert compared == [1, 2, 4, 8]

@@ -51,7 +51,6 @@ class TrainerChecks:
         self._programs = programs
         self._checked_params: set[Signature] = set()
         self._checked_batches: set[Signature] = set()
-        self._checked_evaluation_batches: set[Signature] = set()
         self._shown_warnings: set[str] = set()
         # The findings of the one measurement that a trainer makes.
         self._measured: list[detectors.Finding] | None = None
@@ -76,16 +75,10 @@ class TrainerChecks:
         self._checked_batches.add(signature)
 
     def check_evaluation_batch(self, batch: PyTree) -> None:
-        """Rejects a batch that holds anything but numbers, or that differs between processes."""
+        """Rejects a batch that holds anything but numbers."""
         for path, x in jax.tree_util.tree_leaves_with_path(batch):
             if not np.isscalar(x) or isinstance(x, str):
                 checks.check_numbers(f"batch{jax.tree_util.keystr(path)}", x)
-
-        signature = tree_signature(batch)
-        is_compared = self._spec.axes.has_global_batches  # when it is placed
-        if not is_compared and signature not in self._checked_evaluation_batches:
-            self.check_close("batch", batch)
-            self._checked_evaluation_batches.add(signature)
 
     def check_close(self, name: str, tree: PyTree) -> None:
         """Rejects arrays that differ between processes, if the mesh spans all processes."""

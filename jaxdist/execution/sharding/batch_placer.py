@@ -1,7 +1,5 @@
 """Puts the batches of a trainer on its devices."""
 
-from collections import Counter
-from collections.abc import Hashable
 from typing import Any
 
 import jax
@@ -33,7 +31,6 @@ class BatchPlacer:
         self._mesh = mesh
         self._placements: dict[Any, tuple[PyTree, Rows | None]] = {}
         self._worker_shapes: dict[Any, PyTree] = {}
-        self._counts: Counter[Hashable] = Counter()
 
     def find_worker_shapes(self, batch: PyTree, *, leading: int) -> PyTree:
         """The batch with an axis of workers, or the shapes that a global batch gets inside the step."""
@@ -55,16 +52,12 @@ class BatchPlacer:
             shardings = self.make_shardings(batch, leading=leading, for_step=for_step)
             self._placements[key] = shardings, self._find_rows(batch, leading)
 
-        if self._spec.axes.has_global_batches:
-            self._compare_some_batches(batch, kind=key)
-
         shardings, rows = self._placements[key]
         return put_batch(batch, shardings, rows)
 
     def put_shared(self, batch: PyTree) -> tuple[PyTree, BatchLayout]:
         """Transfers a batch that all workers get whole. The devices of each share its examples."""
         if self._spec.axes.has_global_batches:
-            self._compare_some_batches(batch, kind=("evaluation", batch_layout(batch, 0)))
             return global_batches.place_for_evaluation(self._spec, batch)
 
         def choose_sharding(x: Any) -> NamedSharding:
@@ -89,15 +82,6 @@ class BatchPlacer:
             for x, axis in zip(leaves, axes, strict=True)
         ]
         return jax.tree.unflatten(structure, shardings)
-
-    def _compare_some_batches(self, batch: PyTree, *, kind: Hashable) -> None:
-        """Compares the 1st, 2nd, 4th, 8th and so on batch of a kind between the processes.
-
-        Each comparison makes the processes wait for each other, and the first batch may be only a warm-up.
-        """
-        self._counts[kind] += 1
-        if self._counts[kind].bit_count() == 1:
-            batch_checks.check_same_in_all_processes(batch, self._mesh)
 
     def _find_rows(self, batch: PyTree, leading: int) -> Rows | None:
         if self._spec.axes.has_global_batches:
