@@ -6,8 +6,8 @@ computed from the whole batch, also with `workers=N`, and with workers that have
 >>> import numpy as np, optax, jaxdist as jd
 >>> def loss_fn(w, x):
 ...     return ((x - w) ** 2).mean(), {"largest": jd.metrics.Max(x.max()), "x": jd.metrics.Rows(x)}
->>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss_fn, workers=2)
->>> _, metrics = trainer.step(trainer.init(0.0), np.float32([[1, 2], [4, 3]]))
+>>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss_fn, worker_axis="data", workers=2)
+>>> _, metrics = trainer.step(trainer.init(0.0), np.float32([1, 2, 4, 3]))
 >>> metrics["largest"].tolist(), metrics["x"].tolist()
 (4.0, [1.0, 2.0, 4.0, 3.0])
 """

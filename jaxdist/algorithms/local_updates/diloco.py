@@ -112,9 +112,9 @@ def diloco(
 
     Example:
       >>> import jaxdist as jd
-      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
+      >>> loss = lambda x, targets: jnp.mean((x - targets) ** 2)
       >>> algorithm = jd.diloco(optax.sgd(0.1), optax.sgd(0.7), period=4)
-      >>> trainer = jd.execute(algorithm, loss, workers=4)
+      >>> trainer = jd.execute(algorithm, loss, worker_axis="data", workers=4)
       >>> state = trainer.init(jnp.zeros(()))
       >>> for _ in range(80):
       ...     state, metrics = trainer.step(state, jnp.arange(4.0))

@@ -91,8 +91,9 @@ def local_sgd(
 
     Example:
       >>> import jaxdist as jd
-      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
-      >>> trainer = jd.execute(jd.local_sgd(optax.sgd(0.1), period=4), loss, workers=4)
+      >>> loss = lambda x, targets: jnp.mean((x - targets) ** 2)
+      >>> algorithm = jd.local_sgd(optax.sgd(0.1), period=4)
+      >>> trainer = jd.execute(algorithm, loss, worker_axis="data", workers=4)
       >>> state = trainer.init(jnp.zeros(()))
       >>> for _ in range(40):
       ...     state, metrics = trainer.step(state, jnp.arange(4.0))

@@ -158,11 +158,11 @@ def streaming_diloco(
 
     Example:
       >>> import jaxdist as jd
-      >>> loss = lambda x, target, key: (jnp.sum((x["a"] + x["b"] - target) ** 2), {})
+      >>> loss = lambda x, targets: jnp.mean((x["a"] + x["b"] - targets) ** 2)
       >>> algorithm = jd.streaming_diloco(
       ...     optax.sgd(0.05), optax.sgd(0.7), period=4, fragments=2, delay=1, blend=0.5
       ... )
-      >>> trainer = jd.execute(algorithm, loss, workers=4)
+      >>> trainer = jd.execute(algorithm, loss, worker_axis="data", workers=4)
       >>> state = trainer.init({"a": jnp.zeros(()), "b": jnp.zeros(())})
       >>> for _ in range(200):
       ...     state, metrics = trainer.step(state, jnp.arange(4.0))

@@ -105,13 +105,13 @@ def all_reduce(
 
     Example:
       >>> import jaxdist as jd
-      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
-      >>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.25)), loss, workers=4)
+      >>> loss = lambda x, targets: jnp.mean((x - targets) ** 2)
+      >>> trainer = jd.execute(jd.all_reduce(optax.sgd(0.25)), loss)
       >>> state = trainer.init(jnp.zeros(()))
       >>> for _ in range(20):
-      ...     state, metrics = trainer.step(state, jnp.arange(4.0))
-      >>> print(f"{trainer.readout(state):.4f}")  # the mean of the four targets
-      1.5000
+      ...     state, metrics = trainer.step(state, jnp.arange(8.0))
+      >>> print(f"{trainer.readout(state):.4f}")  # the mean of the eight targets
+      3.5000
 
     References:
       Goyal et al., Accurate, Large Minibatch SGD: Training ImageNet in 1 Hour, 2017.

@@ -128,13 +128,13 @@ def sharded_all_reduce(
 
     Example:
       >>> import jaxdist as jd
-      >>> loss = lambda x, target, key: (jnp.sum((x - target) ** 2), {})
-      >>> trainer = jd.execute(jd.sharded_all_reduce(optax.sgd(0.25)), loss, workers=4)
+      >>> loss = lambda x, targets: jnp.mean((x - targets) ** 2)
+      >>> trainer = jd.execute(jd.sharded_all_reduce(optax.sgd(0.25)), loss, worker_axis="data")
       >>> state = trainer.init(jnp.zeros(()))
       >>> for _ in range(20):
-      ...     state, metrics = trainer.step(state, jnp.arange(4.0))
-      >>> print(f"{trainer.readout(state):.4f}")  # the mean of the four targets
-      1.5000
+      ...     state, metrics = trainer.step(state, jnp.arange(8.0))
+      >>> print(f"{trainer.readout(state):.4f}")  # the mean of the eight targets
+      3.5000
 
     References:
       Rajbhandari et al., ZeRO: Memory Optimizations Toward Training Trillion Parameter Models, SC 2020.
