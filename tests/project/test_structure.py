@@ -29,7 +29,11 @@ UNSAFE_MODULES = {"pickle", "dill", "cloudpickle", "marshal", "shelve", "torch",
 UNSAFE_CALLS = {"eval", "exec", "__import__", "import_module", "allow_pickle"}
 VAGUE = {"util", "core", "common", "_src", "helpers", "misc"}
 PLAIN_BASES = {"NamedTuple", "TypedDict", "Protocol", "Generic", "Enum", "IntEnum", "StrEnum"}
-ASKED_FOR = {"server": "BaseHTTPRequestHandler", "config_module": "SourceLoader"}
+ASKED_FOR = {
+    "loss_scale": "GetAttrKey",
+    "server": "BaseHTTPRequestHandler",
+    "config_module": "SourceLoader",
+}
 ASKED_FOR |= {"host_copies": "ArrayHandler", "optax_loop": "GradientTransformationExtraArgs"}
 ASKED_FOR |= {"result_warnings": "str"}  # A message that is a warning passes through any `Log`.
 ASKED_FOR |= {"notebooks": "str", "figures": "Figure"}  # IPython finds their methods for display.
