@@ -66,16 +66,23 @@ def run(
     from jaxdist.cli import plan_check, plan_job
     from jaxdist.models import planning
     from jaxdist.plan import goodput, predict
+    from jaxdist.plan.costs import planned_target
     from jaxdist.run.config import config_file
     from jaxdist.run.predict_scaling import predict_scaling
+    from jaxdist.run.repeated_workers import make_scalable
 
     plan_job.simulate_devices()
 
+    planned = planned_target(target)
+    devices = (planned.slices or 1) * planned.slice_chips if check else 1
+
     @cache
-    def experiment(**keywords: int) -> "Experiment":
+    def read_experiment(**keywords: int) -> "Experiment":
         words = [word for name, value in keywords.items() for word in (f"--{name}", str(value))]
         with planning.shapes_only():
-            return config_file.read(config, [*arguments, *words]).experiment
+            return config_file.read(config, [*arguments, *words], devices=devices).experiment
+
+    experiment = make_scalable(read_experiment)
 
     _warn_of_omissions(experiment())
     chips = chips_per_worker or plan_job.devices_per_worker(experiment())

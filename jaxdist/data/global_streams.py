@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import singledispatch
 from typing import Any
 
 import jax
@@ -32,16 +33,17 @@ def has_global_batches(stream: Any) -> bool:
     return getattr(stream, "workers", None) is None
 
 
+@singledispatch
 def divide_stream(stream: Any, workers: int, *, batch_axes: PyTree = 0) -> Any:
     """The stream whose batches are `shard_batch` of those of a global one.
+
+    A stream that can load the rows of single workers registers a function of its own.
 
     >>> from jaxdist.data.stream import Stream
     >>> stream = Stream(np.arange(10), batch_size=4)
     >>> stream.batch(1).tolist(), divide_stream(stream, 2).batch(1).tolist()
     ([3, 5, 9, 0], [[3, 5], [9, 0]])
     """
-    if hasattr(stream, "_divide"):
-        return stream._divide(workers, batch_axes)
     return DividedBatches(stream, workers, batch_axes)
 
 
@@ -136,7 +138,7 @@ class GlobalBatches:
 
     def __init__(self, stream: Any, *, divide: Callable[[int], Any] | None = None) -> None:
         self.stream = stream
-        self._make_divided = divide
+        self.make_divided = divide
 
     def __getattr__(self, name: str) -> Any:
         if name in (*FORWARDED, "batch_size", "epoch_steps"):
@@ -151,12 +153,14 @@ class GlobalBatches:
         check_no_workers(workers)
         return jax.tree.map(lambda x: x[0], self.stream.batch(step, examples=examples))
 
-    def _divide(self, workers: int, batch_axes: PyTree) -> Any:
-        if workers == 1:
-            return self.stream
-        if self._make_divided is not None and batch_axes == 0:
-            return self._make_divided(workers)
-        return DividedBatches(self, workers, batch_axes)
+
+@divide_stream.register
+def _divide_global_batches(stream: GlobalBatches, workers: int, *, batch_axes: PyTree = 0) -> Any:
+    if workers == 1:
+        return stream.stream
+    if stream.make_divided is not None and batch_axes == 0:
+        return stream.make_divided(workers)
+    return DividedBatches(stream, workers, batch_axes)
 
 
 def unwrap_stream(stream: Any) -> Any:

@@ -11,7 +11,12 @@ import numpy as np
 
 from jaxdist import limits
 from jaxdist.data import aligned_arrays
-from jaxdist.data.global_streams import DividedBatches, check_no_workers, count_worker_examples
+from jaxdist.data.global_streams import (
+    DividedBatches,
+    check_no_workers,
+    count_worker_examples,
+    divide_stream,
+)
 from jaxdist.data.randomness import generator
 from jaxdist.data.served_batches import note_batch
 from jaxdist.errors import Refused
@@ -206,11 +211,13 @@ class Stream:
     def _all_examples(self) -> np.ndarray:
         return np.arange(_count(self.examples))
 
-    def _divide(self, workers: int, batch_axes: PyTree) -> Any:
-        if batch_axes != 0:
-            return DividedBatches(self, workers, batch_axes)
-        batch_size = count_worker_examples(self.batch_size, workers)
-        return replace(self, shards=[self._all_examples], batch_size=batch_size, _parts=workers)
+
+@divide_stream.register
+def _divide(stream: Stream, workers: int, *, batch_axes: PyTree = 0) -> Any:
+    if batch_axes != 0:
+        return DividedBatches(stream, workers, batch_axes)
+    batch_size = count_worker_examples(stream.batch_size, workers)
+    return replace(stream, shards=[stream._all_examples], batch_size=batch_size, _parts=workers)
 
 
 def has_own_shards(stream: Any) -> bool:

@@ -235,7 +235,7 @@ class Trainer:
             model = jax.tree.map(constrain, params.make(*constants), shardings)
             return self.programs.start(pinned, model)
 
-        constants = sharded_init.put_constants(params.constants, self.mesh)
+        constants = sharded_init.put_constants(params.constants, self.spec.axes.mesh_of_model)
         # Without constants, only the shardings of the results name the devices.
         state = jax.jit(start, out_shardings=jax.tree.map(lambda x: x.sharding, shapes))(*constants)
         return jax.block_until_ready(self._move_step(state))  # as in `init`

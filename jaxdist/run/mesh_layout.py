@@ -40,12 +40,15 @@ def read_workers(folder: Path, resume: Resume = "auto") -> int | None:
     return None if resume == "overwrite" else StoredRun.observe(folder).workers
 
 
-def lay_out(experiment: Experiment, *, recorded_workers: int | None = None) -> Experiment:
+def lay_out(
+    experiment: Experiment, *, recorded_workers: int | None = None, devices: int | None = None
+) -> Experiment:
     """Gives an experiment its workers, and its stream their axis. A second call changes nothing.
 
     Args:
       experiment: as the user has written it.
       recorded_workers: those that the run has had at this site. They replace the slices of `worker_axis`.
+      devices: the number of devices for an experiment without a mesh. None means those that JAX has.
     """
     if experiment.needs_mesh:
         experiment = dataclasses.replace(experiment)  # This takes the mesh that is set now.
@@ -57,7 +60,7 @@ def lay_out(experiment: Experiment, *, recorded_workers: int | None = None) -> E
         sites = experiment.joint.sites if experiment.joint else 1
         site_workers = workers // sites if workers else recorded_workers
         if layout.mesh is None:
-            site_workers, execution = _use_all_devices(experiment, site_workers)
+            site_workers, execution = _use_all_devices(experiment, site_workers, devices)
         else:
             site_workers, execution = _use_mesh(experiment.execution, layout, site_workers)
         workers = workers or sites * site_workers
@@ -99,7 +102,9 @@ def _use_mesh(
     return workers or count_slices(inner), execution
 
 
-def _use_all_devices(experiment: Experiment, workers: int | None) -> tuple[int, Execution]:
+def _use_all_devices(
+    experiment: Experiment, workers: int | None, devices: int | None
+) -> tuple[int, Execution]:
     """`_use_mesh` for an experiment that has no mesh."""
     execution = experiment.execution
     axis = experiment.worker_axis
@@ -108,7 +113,7 @@ def _use_all_devices(experiment: Experiment, workers: int | None) -> tuple[int, 
 
     threads.size_pool()  # This has to happen before JAX initializes its devices.
     others = tuple(x for x in execution.model_axes if x[0] != axis)
-    slices = max(jax.device_count() // devices_per_worker(others), 1)
+    slices = max((devices or jax.device_count()) // devices_per_worker(others), 1)
     size = dict(execution.model_axes).get(axis, 1)
     workers = workers or max(slices // size, 1)
     if slices % workers == 0:

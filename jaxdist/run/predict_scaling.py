@@ -8,9 +8,11 @@ import jax
 import optax
 
 from jaxdist.execution.loss.model_calls import make_trained_loss
+from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.plan import costs, predict
 from jaxdist.plan.chips import Chip
 from jaxdist.run.experiment import Experiment, axes_of, model_shapes
+from jaxdist.run.repeated_workers import make_scalable
 from jaxdist.utils.any_mesh import under_any_mesh
 
 
@@ -64,7 +66,8 @@ def predict_scaling(
 
     Args:
       experiment: `experiment(workers=...)` -> an Experiment with this number of workers; `experiment()` ->
-        one whose parameters and batches count.
+        one whose parameters and batches count. A function whose experiment has global batches needs no
+        `workers`: each worker then gets the batch of one of its own, or else the whole batch.
       target: a chip and the shape of a whole slice: `v5e:16x16`, `v5p:16x20x28`, `h100:8` (one host).
       workers: numbers of workers, with a prediction for each.
       chips_per_worker: chips per worker.
@@ -85,13 +88,13 @@ def predict_scaling(
       ('this config', ())
     """
     layouts = {count: costs.lay_out(target, count, chips=chips_per_worker) for count in workers}
+    experiment = make_scalable(experiment)
     made = experiment()
-    everything = model_shapes(made)
+    everything = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), model_shapes(made))
+    axes = WorkerAxes(axes_of(made).names)
     examples = jax.tree.map(lambda x: x[0], made.task.stream.batch(0))
-    loss_fn, params, given = make_trained_loss(
-        made.task.loss_fn, everything, examples, axes_of(made)
-    )
-    cost = predict.gradient_cost(loss_fn, params, given, axes_of(made).names)
+    loss_fn, params, given = make_trained_loss(made.task.loss_fn, everything, examples, axes)
+    cost = predict.gradient_cost(loss_fn, params, given, axes.names)
     rows, missing = [], []
     for count, layout in layouts.items():
         methods = {

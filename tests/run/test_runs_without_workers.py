@@ -303,3 +303,45 @@ def test_a_site_gets_its_part_of_each_global_batch(form, workers, tmp_path):
     expected = experiment.task.stream.batch(3)[16:].reshape(workers, -1, 8)
     assert share.workers == workers
     np.testing.assert_array_equal(share.task.stream.batch(3), expected)
+
+
+def make_annotated_module(key):
+    init = nnx.with_partitioning(nnx.initializers.lecun_normal(), (None, "model"))
+    return nnx.Linear(8, 8, kernel_init=init, rngs=nnx.Rngs(key))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", [AxisType.Explicit, AxisType.Auto])
+def test_an_annotated_module_is_made_and_sampled_under_the_users_mesh(kind, tmp_path):
+    def write_sample(model, key):
+        return {"text": str(model(jnp.ones((8, 8))).shape)}
+
+    with jax.set_mesh(make_mesh(TWO_AXES, kind)):
+        task = jd.tasks.Task(
+            init=make_annotated_module,
+            loss_fn=lambda model, x: jnp.mean((model(x) - 1) ** 2),
+            stream=jd.data.Stream(EXAMPLES, batch_size=32),
+            samples=write_sample,
+        )
+        experiment = jd.Experiment(algorithm=DILOCO, task=task, steps=STEPS, writers=(), **DATA)
+        model = jd.train(experiment, tmp_path, verbose=False).model
+        assert_same_model(model, train_in_loop(experiment, **DATA))
+    assert [x.read_text().strip() for x in (tmp_path / "samples").iterdir()] == ["(8, 8)"]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("has_mesh", [False, True])
+def test_a_prediction_gives_each_worker_the_batch_of_one_of_the_config(has_mesh):
+    def make_simulated(*, workers=4):
+        rows = 8 if has_mesh else 32
+        stream = jd.data.Stream(EXAMPLES, shards=[np.arange(96)] * workers, batch_size=rows)
+        task = jd.tasks.Task(init=lambda key: PARAMS, loss_fn=summed_loss, stream=stream)
+        return jd.Experiment(algorithm=DILOCO, task=task, steps=STEPS, workers=workers)
+
+    def make_global():
+        return make_experiment(mesh=make_mesh({"data": 4}) if has_mesh else None, **DATA)
+
+    def predict(experiment):
+        return jd.predict_scaling(experiment, target="v5e:4x4", workers=[2, 16])
+
+    assert predict(make_global) == predict(make_simulated)

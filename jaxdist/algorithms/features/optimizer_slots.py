@@ -67,7 +67,8 @@ def _find_common_slot(algorithm: Algorithm, shared: Any, local: Any) -> Slot | N
 
     if _has_inner(local):
         return _make_worker_slot(local.inner, has_pool=False)
-    for part in (shared, getattr(shared, "server", None)):
+    server: Any = getattr(shared, "server", None)
+    for part in (shared, server):
         if _has_inner(part):
             stored = part.inner
             return Slot(stored, _drop_axes(stored, 0), lambda _, whole: whole, lambda x: x)
@@ -124,7 +125,7 @@ def _make_matrix_slot(
     def as_state(stored: PyTree) -> State:
         common, even, dealt = stored
         params = optax.tree.zeros_like(shapes)  # Only their shapes are read.
-        return State(jnp.int32(0), MatricesShared(params, common), MatricesLocal(even, dealt, []))
+        return State(jnp.int32(0), MatricesShared(params, common), MatricesLocal(even, dealt, {}))
 
     def write(stored: PyTree, whole: PyTree) -> PyTree:
         state = as_state(stored)

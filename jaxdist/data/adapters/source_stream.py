@@ -14,7 +14,7 @@ from jaxdist.data.example_axes import (
     move_examples_first,
     resolve_axes,
 )
-from jaxdist.data.global_streams import check_no_workers
+from jaxdist.data.global_streams import check_no_workers, divide_stream
 from jaxdist.data.served_batches import notes_batches
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
@@ -172,11 +172,6 @@ class SourceStream:
         self._check_equal_shapes(dict(zip(chosen, each, strict=True)), step)
         return jax.tree.map(lambda *rows: _read_only(np.concatenate(rows)), *each)
 
-    def _divide(self, workers: int, batch_axes: PyTree) -> "SourceStream":
-        if self.batch_axes != 0:
-            batch_axes = self.batch_axes
-        return replace(self, parts=workers, is_global=False, batch_axes=batch_axes)
-
     def _rows(
         self,
         source: int,
@@ -295,6 +290,13 @@ class SourceStream:
     def _cut(self, leaf: np.ndarray) -> np.ndarray:
         """Reshapes `[workers x examples, ...]` to `[workers, examples, ...]`."""
         return leaf.reshape(self.parts, leaf.shape[0] // self.parts, *leaf.shape[1:])
+
+
+@divide_stream.register
+def _divide(stream: SourceStream, workers: int, *, batch_axes: PyTree = 0) -> SourceStream:
+    if stream.batch_axes != 0:
+        batch_axes = stream.batch_axes
+    return replace(stream, parts=workers, is_global=False, batch_axes=batch_axes)
 
 
 def _as_slice(workers: Sequence[int]) -> slice | list[int]:

@@ -183,7 +183,7 @@ def put_params(params: TracedParams, where: PyTree, mesh: Mesh) -> PyTree:
     Args:
       params: the traced function.
       where: for each parameter its sharding, or an array that takes its place.
-      mesh: the devices.
+      mesh: the mesh under which the function was traced.
     """
     leaves = jax.tree.leaves(where)
     structure = jax.tree.structure(params.shapes)

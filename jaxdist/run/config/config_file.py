@@ -129,6 +129,7 @@ def read(
     record: Mapping[str, Any] = MappingProxyType({}),
     data_version: int | None = None,
     workers: int | None = None,
+    devices: int | None = None,
 ) -> Config:
     """Runs a config file and calls its function `experiment`.
 
@@ -139,6 +140,7 @@ def read(
       record: that record.
       data_version: the result of `read_data_version` for the run's folder.
       workers: the result of `mesh_layout.read_workers` for that folder.
+      devices: the number of devices to plan for. None means those that JAX has.
 
     Raises:
       Refused: the file or its function does not exist, a keyword is unknown or has the wrong type, or the
@@ -189,7 +191,7 @@ def read(
                     f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"
                 )
             experiment = operational.apply_options(experiment, options, parameters)
-            experiment = mesh_layout.lay_out(experiment, recorded_workers=workers)
+            experiment = mesh_layout.lay_out(experiment, recorded_workers=workers, devices=devices)
     with flag_names.of(build):
         options_file.check_site(expansion, experiment)
     share = site_experiment.share_of_site(experiment)

@@ -256,8 +256,14 @@ def _save_samples(run: PreparedRun, context: RunContext, state: State) -> None:
         return
 
     # Every process takes part, because the readout may be sharded over the devices of all.
-    generate = on_split_model(experiment.task.samples, run.trainer.spec.axes)
-    outputs = generate(run.trainer.programs.readout(state), jax.random.key(experiment.seed))
+    axes = run.trainer.spec.axes
+    model = run.trainer.programs.readout(state)
+    if axes.user is not None:
+        model = axes.user.move_model(model, axes.layouts)
+    with axes.set_user_mesh():
+        outputs = on_split_model(experiment.task.samples, axes)(
+            model, jax.random.key(experiment.seed)
+        )
     if coordinator.is_first():
         try:
             samples.write_samples(outputs, context.folder / "samples")

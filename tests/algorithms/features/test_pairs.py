@@ -121,7 +121,7 @@ ROWS = {
     "with_eval_params eval_params": "schedule_free",
     "accumulate batch_axes": "accumulation",
     "compute_dtype master_weights": "compute_dtype",
-    "mesh worker_axis model_axes sharding": "fsdp",
+    "mesh worker_axis user_layout model_axes sharding": "fsdp",
     "spread_examples": "spreading",
     "resize": "resize",
     "joint not_joint": "joint",
