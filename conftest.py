@@ -35,7 +35,15 @@ if not os.environ.get("PYTEST_XDIST_WORKER"):
 
 import jax
 import pytest
-from harness import blank_plots, caches, durations, executed_lines, forking, mlir_contexts
+from harness import (
+    blank_plots,
+    caches,
+    durations,
+    executed_lines,
+    forking,
+    form_turns,
+    mlir_contexts,
+)
 from hypothesis import settings
 from jax.extend.backend import get_backend
 
@@ -139,11 +147,12 @@ def _inherit_no_ignored_signal():
 
 
 def pytest_itemcollected(item):
-    """Adds the marks that a decorator cannot: to a doctest, and to the first case of a table."""
+    """Adds the marks that a decorator cannot: to a doctest, to the first case of a table, and to forms."""
     if item.nodeid.startswith(("jaxdist/tasks/", "jaxdist/models/", "jaxdist/run/")):
         item.add_marker(pytest.mark.medium)  # These make models or train runs.
     if item.get_closest_marker("essential_first") and not any(item.callspec.indices.values()):
         item.add_marker(pytest.mark.essential)
+    form_turns.mark_other_forms_slow(item)
 
 
 @pytest.hookimpl(wrapper=True)  # after pytest-split, which must see the same order in every part

@@ -6,6 +6,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from support.call_forms import in_every_form, in_every_form_with_workers
 from trajectories import mesh_of
 
 import jaxdist as jd
@@ -36,7 +37,8 @@ def copy_in_place(model, *, step):
     ("devices", "options"),
     [(1, {"accumulate": 2}), (2, {"average_mutable": True}), (1, {"reproducible": True})],
 )
-def test_a_target_network_and_the_step_equal_a_plain_loop(is_module, devices, options):
+@in_every_form_with_workers
+def test_a_target_network_and_the_step_equal_a_plain_loop(form, is_module, devices, options):
     expected, gradient = START, jax.jit(jax.grad(loss, has_aux=True))
     for step, x in enumerate(X):
         online = expected["online"] - 0.1 * gradient(expected, x, None, step)[0]["online"]
@@ -45,7 +47,7 @@ def test_a_target_network_and_the_step_equal_a_plain_loop(is_module, devices, op
         nnx.Dict({k: nnx.Param(jnp.asarray(x)) for k, x in START.items()}) if is_module else START
     )
     after = copy_in_place if is_module else copy_weights
-    trainer = jd.execute(
+    trainer = form.execute(
         SGD, loss, workers=2, mesh=mesh_of(devices), mutable="target", after_update=after, **options
     )
     model = trainer.readout(trainer.steps(trainer.init(start), X)[0])
@@ -63,48 +65,55 @@ def test_a_target_network_and_the_step_equal_a_plain_loop(is_module, devices, op
         (lambda model: {**model, "target": 0.0}, "target", r"expected float32\[3\]"),
     ],
 )
-def test_a_change_that_cannot_be_applied_is_rejected(function, mutable, message):
-    trainer = jd.execute(SGD, loss, workers=2, mutable=mutable, after_update=function)
+@in_every_form
+def test_a_change_that_cannot_be_applied_is_rejected(form, function, mutable, message):
+    trainer = form.execute(SGD, loss, workers=2, mutable=mutable, after_update=function)
     with pytest.raises(jd.Refused, match=message):
         trainer.check(trainer.abstract_state(START), X[0])
 
 
 @pytest.mark.medium
-def test_neither_a_skipped_step_nor_a_waiting_client_misses_a_copy():
+@in_every_form_with_workers
+def test_neither_a_skipped_step_nor_a_waiting_client_misses_a_copy(form):
     optimizer, x = optax.apply_if_finite(optax.sgd(0.1), 3), X[:2].copy()
     x[1] = np.nan
     algorithm = jd.federated(optimizer, local_steps=2, clients_per_round=1)
     after = jax.jit(lambda model, step=1: copy_weights(model, step))
-    trainer = jd.execute(algorithm, loss, workers=2, mutable="target", after_update=after)
+    trainer = form.execute(algorithm, loss, workers=2, mutable="target", after_update=after)
     model = trainer.readout(trainer.steps(trainer.init(START), x)[0])
     assert (np.abs(model["online"] - 1) > 0).all()
     np.testing.assert_array_equal(model["target"], model["online"])
 
 
-def test_a_mutable_array_that_nothing_updates_is_rejected():
-    trainer = jd.execute(
+@in_every_form
+def test_a_mutable_array_that_nothing_updates_is_rejected(form):
+    trainer = form.execute(
         SGD, loss, workers=2, mutable=["target", "mean"], after_update=copy_weights
     )
     with pytest.raises(jd.Refused, match="'mean' is mutable, but neither"):
         trainer.check(trainer.abstract_state({**START, "mean": 0.0}), X[0])
 
 
-def test_a_changed_python_number_of_a_module_is_rejected():
+@in_every_form
+def test_a_changed_python_number_of_a_module_is_rejected(form):
     def after_update(norm):
         norm.momentum, norm.mean[...] = norm.momentum / 2, norm.bias[...]
 
     def loss(norm, x, key):
         return norm(x).sum(), {}
 
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1, after_update=after_update)
+    trainer = form.execute(
+        jd.all_reduce(optax.sgd(0.1)), loss, workers=1, after_update=after_update
+    )
     state = trainer.abstract_state(nnx.BatchNorm(2, rngs=nnx.Rngs(0)))
     with pytest.raises(jd.Refused, match="'momentum', a Python number"):
         trainer.check(state, jnp.ones((1, 4, 2)))
 
 
-def test_a_target_network_may_have_a_constant():
+@in_every_form
+def test_a_target_network_may_have_a_constant(form):
     def copy(model):
         return model | {"target": model["target"] | {"w": model["w"]}}
 
-    trainer = jd.execute(SGD, lambda m, x: m["w"], workers=2, mutable="target", after_update=copy)
+    trainer = form.execute(SGD, lambda m, x: m["w"], workers=2, mutable="target", after_update=copy)
     trainer.check(trainer.abstract_state({"w": 1.0, "target": {"w": 0.0, "positions": 2.0}}), X[0])

@@ -11,6 +11,7 @@ import numpy as np
 import optax
 import pytest
 from cases import sample
+from support.call_forms import SIMULATED, in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
 from jaxdist.data.example_axes import broadcast_axes
@@ -34,8 +35,8 @@ def examples():
     }
 
 
-def trained(batch, **options):
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), weighted, workers=W, **options)
+def trained(form, batch, **options):
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), weighted, workers=W, **options)
     state, metrics = trainer.step(trainer.init(jnp.ones((3, 4))), batch)
     return trainer.readout(state), metrics["loss"]
 
@@ -44,14 +45,14 @@ def trained(batch, **options):
 @pytest.mark.essential_first
 @pytest.mark.parametrize("parts", [2, 4])
 def test_class_weights_are_whole_in_every_microbatch(parts):
-    expected = trained(examples())
-    params = trained(examples(), accumulate=parts, batch_axes={"weights": None})
+    expected = trained(SIMULATED, examples())
+    params = trained(SIMULATED, examples(), accumulate=parts, batch_axes={"weights": None})
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), params, expected)
 
 
 def test_leaves_with_undeclared_batch_axes_are_rejected():
     with pytest.raises(jd.Refused, match=r"batch\['weights'\] \[4\].*batch_axes=\{'NAME': None\}"):
-        trained(examples(), accumulate=2)
+        trained(SIMULATED, examples(), accumulate=2)
 
 
 @pytest.mark.parametrize("options", [{"accumulate": 2}, {"compute_dtype": jnp.bfloat16}])
@@ -123,26 +124,30 @@ def test_a_loader_that_collates_time_major_batches_is_split_by_its_examples():
     np.testing.assert_array_equal(stream.batch(0, workers=[1]), [sequences[2:].T])
 
 
-def step_in_bfloat16(loss, batch):
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1, compute_dtype=jnp.bfloat16)
+def step_in_bfloat16(form, loss, batch):
+    trainer = form.execute(
+        jd.all_reduce(optax.sgd(0.1)), loss, workers=1, compute_dtype=jnp.bfloat16
+    )
     return trainer.step(trainer.init(jnp.ones(3)), batch)[1]
 
 
-def test_the_nodes_and_edges_of_a_graph_are_cast_although_their_numbers_differ():
+@in_every_form
+def test_the_nodes_and_edges_of_a_graph_are_cast_although_their_numbers_differ(form):
     def loss(params, graph):
         assert graph["nodes"].dtype == graph["edges"].dtype == jnp.bfloat16
         return (graph["nodes"] @ params).mean() + (graph["edges"] @ params).mean()
 
     graph = {"nodes": np.ones((1, 4, 3), np.float32), "edges": np.ones((1, 8, 3), np.float32)}
-    assert float(step_in_bfloat16(loss, graph)["loss"]) == 6
+    assert float(step_in_bfloat16(form, loss, graph)["loss"]) == 6
 
 
-def test_a_loss_in_mixed_precision_may_return_its_labels():
+@in_every_form
+def test_a_loss_in_mixed_precision_may_return_its_labels(form):
     def loss(params, batch):
         return (batch["x"] @ params).mean(), {"label": batch["label"]}
 
     batch = {"x": np.ones((1, 2, 3), np.float32), "label": np.int32([[7, 999]])}
-    np.testing.assert_array_equal(step_in_bfloat16(loss, batch)["label"], [7, 999])
+    np.testing.assert_array_equal(step_in_bfloat16(form, loss, batch)["label"], [7, 999])
 
 
 @pytest.mark.parametrize(
@@ -155,9 +160,10 @@ def test_a_loss_in_mixed_precision_may_return_its_labels():
         ({"x": True}, "batch_axes=True where the batch is"),
     ],
 )  # fmt: skip
-def test_axes_that_the_batch_does_not_have_are_rejected(axes, message):
+@in_every_form
+def test_axes_that_the_batch_does_not_have_are_rejected(form, axes, message):
     with pytest.raises(jd.Refused, match=message):
-        trained(examples(), accumulate=2, batch_axes=axes)
+        trained(form, examples(), accumulate=2, batch_axes=axes)
 
 
 def test_axes_are_a_prefix_of_any_pytree():
@@ -183,11 +189,14 @@ def test_axes_follow_the_order_of_the_leaves():
 
 
 @pytest.mark.medium
-def test_a_batch_in_its_own_order_trains_as_any_other():
+@in_every_form
+def test_a_batch_in_its_own_order_trains_as_any_other(form):
     ordered = OrderedDict((name, examples()[name]) for name in ("x", "y", "weights"))
     given = {"accumulate": 2, "batch_axes": {"weights": None}}
     jax.tree.map(
-        np.testing.assert_array_equal, trained(ordered, **given), trained(examples(), **given)
+        np.testing.assert_array_equal,
+        trained(form, ordered, **given),
+        trained(form, examples(), **given),
     )
 
 
@@ -204,10 +213,10 @@ def normed(params, batch, key):
     return jnp.mean(jnp.square(out)), {"stats": new["batch_stats"]}
 
 
-def running_mean(*, features=5, steps=400, **options):
+def running_mean(form, *, features=5, steps=400, **options):
     """The running mean after some steps, as the recipe of batch statistics keeps it."""
     variables = Normed().init(jax.random.key(0), np.zeros((1, features), np.float32), train=False)
-    trainer = jd.execute(jd.all_reduce(optax.sgd(1e-6)), normed, workers=2, **options)
+    trainer = form.execute(jd.all_reduce(optax.sgd(1e-6)), normed, workers=2, **options)
     state, stats = trainer.init(variables["params"]), variables["batch_stats"]
     x = np.full((2, 8, features), 100.0, np.float32)
     for _ in range(steps):
@@ -222,17 +231,18 @@ def running_mean(*, features=5, steps=400, **options):
 @pytest.mark.parametrize("options", [{"compute_dtype": jnp.bfloat16}, {"accumulate": 4}])
 def test_running_statistics_are_neither_cast_nor_split(standard_promotion, options):
     expected = 100.0 * (1.0 - 0.99**400)  # 98.2; in bfloat16 it stands still at 64.5
-    means = running_mean(batch_axes={"stats": None}, **options)
+    means = running_mean(SIMULATED, batch_axes={"stats": None}, **options)
     np.testing.assert_allclose(means, expected, rtol=1e-3)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("features", sample([5, 8], [8]))
-def test_statistics_that_come_back_in_aux_have_to_be_named(standard_promotion, features):
+@in_every_form_with_workers
+def test_statistics_that_come_back_in_aux_have_to_be_named(form, standard_promotion, features):
     """As many features as examples look like examples."""
     for options in ({"compute_dtype": jnp.bfloat16}, {"accumulate": 4}):
         with pytest.raises(jd.Refused, match=r"batch_axes=\{'(stats|NAME)': None\}"):
-            running_mean(features=features, steps=1, **options)
+            running_mean(form, features=features, steps=1, **options)
 
 
 def chosen(params, batch, key):
@@ -247,8 +257,9 @@ def chosen(params, batch, key):
         (np.int64([[-(2**31) - 1], [1]]), -(2**31) - 1),
     ],
 )
-def test_ids_that_32_bits_do_not_hold_are_rejected_at_every_step(ids, value):
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), chosen, workers=2)
+@in_every_form
+def test_ids_that_32_bits_do_not_hold_are_rejected_at_every_step(form, ids, value):
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), chosen, workers=2)
     state, _ = trainer.step(trainer.init(jnp.zeros(8)), {"id": np.int64([[5], [1]])})
     with pytest.raises(
         jd.Refused, match=rf"batch\['id'\] holds {value}, which JAX truncates to (int32|uint32)"
@@ -260,8 +271,9 @@ def test_ids_that_32_bits_do_not_hold_are_rejected_at_every_step(ids, value):
         trainer.steps(state, {"id": ids[None]})
 
 
-def test_ids_of_64_bits_are_taken_where_jax_has_them(x64):
-    trainer = jd.execute(
+@in_every_form
+def test_ids_of_64_bits_are_taken_where_jax_has_them(form, x64):
+    trainer = form.execute(
         jd.all_reduce(optax.sgd(0.1)),
         lambda p, b, k: (p * (b["id"] % 7).sum().astype(p.dtype), {}),
         workers=1,

@@ -7,6 +7,7 @@ import optax
 import pytest
 from cases import sample
 from support.alternating_workers import every_other
+from support.call_forms import in_every_form_with_workers
 
 import jaxdist as jd
 
@@ -33,10 +34,11 @@ def loss(params, batch, key):
 @pytest.mark.parametrize("parts", [1, 2])
 @pytest.mark.parametrize("devices", sample([1, 4], [1]))
 @pytest.mark.parametrize("method", METHODS)
-def test_counters_in_statistics_stay_integers(method, devices, parts):
+@in_every_form_with_workers
+def test_counters_in_statistics_stay_integers(form, method, devices, parts):
     mesh = jax.sharding.Mesh(np.array(jax.devices()[:devices]), ("worker",))
     given = {"accumulate": parts, "batch_axes": {"stats": None}}
-    trainer = jd.execute(METHODS[method], loss, workers=W, mesh=mesh, **given)
+    trainer = form.execute(METHODS[method], loss, workers=W, mesh=mesh, **given)
     state = trainer.init(jnp.zeros(3))
     stats = {"steps": np.int32([MANY, 2**31 - 9]), "mean": np.zeros(3, np.float32)}
     for _ in range(3):

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from support.call_forms import in_every_form_with_workers
 
 import jaxdist as jd
 from jaxdist.execution.sharding.state_sharding import default_mesh
@@ -36,7 +37,7 @@ def with_backward(name):
     return identity
 
 
-def gradient(name, devices, *, accumulate=1, method=jd.all_reduce):
+def gradient(form, name, devices, *, accumulate=1, method=jd.all_reduce):
     """The mean gradient of four workers with these slopes, at (1, 2)."""
     identity = with_backward(name)
 
@@ -44,26 +45,31 @@ def gradient(name, devices, *, accumulate=1, method=jd.all_reduce):
         return jnp.sum(identity(params) * slopes.mean(0)), {}
 
     mesh = default_mesh(4, jax.devices()[:devices])
-    trainer = jd.execute(method(optax.sgd(1.0)), loss, workers=4, mesh=mesh, accumulate=accumulate)
+    trainer = form.execute(
+        method(optax.sgd(1.0)), loss, workers=4, mesh=mesh, accumulate=accumulate
+    )
     start = jnp.float32([1, 2])
     state, _ = trainer.step(trainer.init(start), np.repeat(SLOPES[:, None], 2, 1))
     return start - trainer.readout(state)
 
 
 @pytest.mark.parametrize("name", BACKWARD)
-def test_workers_of_a_device_have_a_gradient_each(name):
+@in_every_form_with_workers
+def test_workers_of_a_device_have_a_gradient_each(form, name):
     expected = np.mean([BACKWARD[name](jnp.float32([1, 2]), s) for s in SLOPES], 0)
-    np.testing.assert_allclose(gradient(name, 1), expected, rtol=1e-6)
+    np.testing.assert_allclose(gradient(form, name, 1), expected, rtol=1e-6)
 
 
 @pytest.mark.parametrize("devices", [2, 4])
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_a_clipped_gradient_does_not_depend_on_the_layout(devices, accumulate):
-    slopes = gradient("clipped", devices, accumulate=accumulate)
+@in_every_form_with_workers
+def test_a_clipped_gradient_does_not_depend_on_the_layout(form, devices, accumulate):
+    slopes = gradient(form, "clipped", devices, accumulate=accumulate)
     np.testing.assert_allclose(slopes, [0.625, 0.1375], rtol=1e-6)
 
 
-def test_a_line_search_sees_the_clipped_gradient_of_every_microbatch():
+@in_every_form_with_workers
+def test_a_line_search_sees_the_clipped_gradient_of_every_microbatch(form):
     """The slope of a mean over microbatches would be clipped later."""
     identity = with_backward("clipped")
 
@@ -74,21 +80,22 @@ def test_a_line_search_sees_the_clipped_gradient_of_every_microbatch():
         lambda params: (),
         lambda grads, state, params, *, value_fn, **_: (-jax.grad(value_fn)(params), state),
     )
-    trainer = jd.execute(jd.all_reduce(optimizer), loss, workers=2, accumulate=2)
+    trainer = form.execute(jd.all_reduce(optimizer), loss, workers=2, accumulate=2)
     batch = np.float32([[[10], [0.5]], [[0.5], [0.5]]])
     state, _ = trainer.step(trainer.init(jnp.ones(1)), batch)
     np.testing.assert_allclose(1 - trainer.readout(state), [(1 + 0.5 * 3) / 4], rtol=1e-6)
 
 
 @pytest.mark.usefixtures("standard_promotion")
-def test_a_line_search_that_stores_its_gradient_takes_the_same_step_with_microbatches():
+@in_every_form_with_workers
+def test_a_line_search_that_stores_its_gradient_takes_the_same_step_with_microbatches(form):
     def loss(params, targets, key):
         return jnp.mean((params[None] - targets) ** 2), {}
 
     def train(accumulate):
         search = optax.scale_by_backtracking_linesearch(5, store_grad=True)
         algorithm = jd.gossip(optax.chain(optax.sgd(1.0), search), jd.topology.complete(2))
-        trainer = jd.execute(algorithm, loss, workers=2, accumulate=accumulate)
+        trainer = form.execute(algorithm, loss, workers=2, accumulate=accumulate)
         state, _ = trainer.step(trainer.init(jnp.ones(2)), SLOPES.reshape(2, 2, 2))
         return jax.tree.leaves(state)
 
@@ -98,7 +105,8 @@ def test_a_line_search_that_stores_its_gradient_takes_the_same_step_with_microba
 
 @pytest.mark.parametrize("dtype", [jnp.float16, jnp.float8_e5m2])
 @pytest.mark.parametrize("devices", [1, 4])
-def test_small_gradients_in_half_precision_do_not_depend_on_the_layout(dtype, devices):
+@in_every_form_with_workers
+def test_small_gradients_in_half_precision_do_not_depend_on_the_layout(form, dtype, devices):
     """The slope of a mean over the workers of a device would be too small for these numbers."""
     least = float(jnp.finfo(dtype).smallest_subnormal)
 
@@ -106,6 +114,6 @@ def test_small_gradients_in_half_precision_do_not_depend_on_the_layout(dtype, de
         return (params.astype(dtype) * batch.astype(dtype)).astype(jnp.float32).sum(), {}
 
     mesh = default_mesh(4, jax.devices()[:devices])
-    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=4, mesh=mesh)
+    trainer = form.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=4, mesh=mesh)
     state, _ = trainer.step(trainer.init(jnp.zeros(3)), np.full((4, 3), least, np.float32))
     np.testing.assert_allclose(trainer.readout(state), -least)

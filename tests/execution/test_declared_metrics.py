@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from support.call_forms import in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
 from jaxdist.run.experiment import trainer_of
@@ -56,17 +57,19 @@ def make_mesh(devices):
         (4, 2, {"reproducible": True}),
     ],
 )
-def test_a_step_reports_the_metrics_of_the_whole_batch(algorithm, workers, devices, options):
+@in_every_form_with_workers
+def test_a_step_reports_the_metrics_of_the_whole_batch(form, algorithm, workers, devices, options):
     mesh = devices and make_mesh(devices)
-    trainer = jd.execute(algorithm, loss_fn, workers=workers, mesh=mesh, **options)
+    trainer = form.execute(algorithm, loss_fn, workers=workers, mesh=mesh, **options)
     _, metrics = trainer.step(trainer.init(0.0), jd.data.shard_batch(BATCH, workers))
     assert_metrics_of(jax.device_get(metrics))
 
 
 @pytest.mark.parametrize("reproducible", [False, True])
-def test_a_scan_counts_only_the_workers_of_each_step(reproducible):
+@in_every_form_with_workers
+def test_a_scan_counts_only_the_workers_of_each_step(form, reproducible):
     algorithm = jd.downpour(SGD, clock=jd.clock.speeds([1.0, 0.5]))
-    trainer = jd.execute(algorithm, loss_fn, workers=2, reproducible=reproducible)
+    trainer = form.execute(algorithm, loss_fn, workers=2, reproducible=reproducible)
     batches = jax.tree.map(lambda x: np.stack([x, x]), jd.data.shard_batch(BATCH, 2))
     _, metrics = trainer.steps(trainer.init(0.0), batches)
     assert_metrics_of(jax.tree.map(lambda x: np.asarray(x)[0], metrics), slice(8))
@@ -113,11 +116,12 @@ def test_a_reproducible_step_leaves_the_rows_on_their_devices():
     assert metrics["aux"].addressable_shards[0].data.shape == (8, 3)
 
 
-def test_arrays_after_the_loss_come_back_for_all_examples():
+@in_every_form
+def test_arrays_after_the_loss_come_back_for_all_examples(form):
     def loss_with_outputs(w, x):
         return ((x - w) ** 2).mean(), (2 * x, x.mean())
 
-    trainer = jd.execute(jd.all_reduce(SGD), loss_with_outputs, workers=2, accumulate=2)
+    trainer = form.execute(jd.all_reduce(SGD), loss_with_outputs, workers=2, accumulate=2)
     _, metrics = trainer.step(trainer.init(0.0), jd.data.shard_batch(X, 2))
     doubled, mean = metrics["aux"]
     np.testing.assert_array_equal(doubled, 2 * X)
@@ -132,8 +136,9 @@ def test_arrays_after_the_loss_come_back_for_all_examples():
         (lambda w, x: (jd.metrics.Mean(w, weight=2), {}), "return the masked mean itself"),
     ],
 )
-def test_a_wrong_declaration_gets_its_fix(loss, message):
-    trainer = jd.execute(jd.all_reduce(SGD), loss, workers=2)
+@in_every_form
+def test_a_wrong_declaration_gets_its_fix(form, loss, message):
+    trainer = form.execute(jd.all_reduce(SGD), loss, workers=2)
     with pytest.raises(jd.Refused, match=message):
         trainer.check(trainer.abstract_state(0.0), jd.data.shard_batch(X, 2))
 
@@ -143,8 +148,9 @@ def measure(w, batch, key=None):
     return loss_fn(w, batch)[1] | {"plain": plain}
 
 
-def test_the_evaluation_of_a_trainer_returns_the_values():
-    trainer = jd.execute(jd.all_reduce(SGD), loss_fn, workers=2)
+@in_every_form
+def test_the_evaluation_of_a_trainer_returns_the_values(form):
+    trainer = form.execute(jd.all_reduce(SGD), loss_fn, workers=2)
     assert_metrics_of(jax.device_get(trainer.evaluate(trainer.init(0.0), measure, BATCH).readout))
 
 
@@ -176,10 +182,11 @@ def test_sites_do_not_add_up_declared_metrics():
 
 
 @pytest.mark.medium
-def test_narrow_integers_neither_overflow_in_a_sum_nor_round_in_a_mean():
+@in_every_form_with_workers
+def test_narrow_integers_neither_overflow_in_a_sum_nor_round_in_a_mean(form):
     def count(w, x):
         return w**2, {"sum": jd.metrics.Sum(x[0]), "mean": jd.metrics.Mean(x[0])}
 
-    trainer = jd.execute(jd.all_reduce(SGD), count, workers=2)
+    trainer = form.execute(jd.all_reduce(SGD), count, workers=2)
     _, metrics = trainer.step(trainer.init(np.float32(0)), np.int8([[100], [101]]))
     assert (metrics["sum"], metrics["mean"]) == (201, 100.5)

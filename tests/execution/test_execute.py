@@ -8,6 +8,7 @@ import optax
 import pytest
 import references
 from support.alternating_workers import every_other
+from support.call_forms import in_every_form, in_every_form_with_workers
 from support.compilations import compilations
 from trajectories import mesh_of
 
@@ -55,15 +56,17 @@ def test_workers_that_do_not_fit_the_devices_are_rejected():
         jd.execute(jd.all_reduce(SGD), pull, workers=9, mesh=mesh_of(8))
 
 
-def test_a_topology_of_another_size_is_rejected():
-    trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(6)), pull, workers=8)
+@in_every_form_with_workers
+def test_a_topology_of_another_size_is_rejected(form):
+    trainer = form.execute(jd.gossip(SGD, jd.topology.ring(6)), pull, workers=8)
     with pytest.raises(ValueError, match=r"connects 6 workers and the run has 8; give"):
         trainer.init(jnp.zeros(3))
 
 
-def test_an_optax_optimizer_in_place_of_an_algorithm_is_rejected():
+@in_every_form
+def test_an_optax_optimizer_in_place_of_an_algorithm_is_rejected(form):
     with pytest.raises(ValueError, match=r"write jd.execute\(jd.all_reduce\(optimizer\)"):
-        jd.execute(SGD, pull, workers=8)
+        form.execute(SGD, pull, workers=8)
 
 
 @pytest.mark.parametrize(
@@ -107,16 +110,18 @@ def test_a_batch_that_does_not_lead_with_the_workers_is_rejected(batch, message)
         trainer.steps(state, TARGETS)
 
 
-def test_microbatches_that_do_not_divide_the_examples_are_rejected():
-    trainer = jd.execute(jd.all_reduce(SGD), pull, workers=8, accumulate=2)
+@in_every_form_with_workers
+def test_microbatches_that_do_not_divide_the_examples_are_rejected(form):
+    trainer = form.execute(jd.all_reduce(SGD), pull, workers=8, accumulate=2)
     with pytest.raises(ValueError, match=r"accumulate=2 does not divide"):
         trainer.step(trainer.init(jnp.zeros(3)), TARGETS)
 
 
 @pytest.mark.parametrize("params", [{}, {"a": "text"}, None])
-def test_parameters_that_are_not_arrays_are_rejected(params):
+@in_every_form
+def test_parameters_that_are_not_arrays_are_rejected(form, params):
     with pytest.raises(ValueError, match=r"holds no arrays|expected an array of numbers"):
-        jd.execute(jd.all_reduce(SGD), pull, workers=8).init(params)
+        form.execute(jd.all_reduce(SGD), pull, workers=8).init(params)
 
 
 def test_methods_reject_the_topology_and_numbers_they_cannot_use():
@@ -184,8 +189,9 @@ def by_step(grads, state, **_):
 
 @pytest.mark.parametrize("update", [by_cond, by_switch_on_constants, by_value, by_step])
 @pytest.mark.parametrize("devices", [1, 8])
-def test_a_per_worker_value_in_the_shared_state_is_rejected(update, devices):
-    trainer = jd.execute(sharing(update), pull, workers=8, mesh=mesh_of(devices))
+@in_every_form_with_workers
+def test_a_per_worker_value_in_the_shared_state_is_rejected(form, update, devices):
+    trainer = form.execute(sharing(update), pull, workers=8, mesh=mesh_of(devices))
     with pytest.raises(ValueError, match=r"per-worker value"):
         trainer.init(jnp.zeros(3))
 
@@ -203,19 +209,21 @@ def test_jax_alone_does_not_see_the_cond_with_a_device_each():
     assert set(shards) == {0.0, 1.0}
 
 
-def test_a_state_that_changes_type_is_rejected():
+@in_every_form_with_workers
+def test_a_state_that_changes_type_is_rejected(form):
     def widened(grads, state, **_):
         return state._replace(step=state.step + 1, shared=state.shared.astype(jnp.float16))
 
     with pytest.raises(ValueError, match=r"float32.*into float16"):
-        jd.execute(sharing(widened), pull, workers=8).init(jnp.zeros(3))
+        form.execute(sharing(widened), pull, workers=8).init(jnp.zeros(3))
 
 
 @pytest.mark.medium
-def test_trainers_may_alternate():
+@in_every_form_with_workers
+def test_trainers_may_alternate(form):
     """No index of one trace may be found in another (branches of cond are cached by JAX)."""
     algorithm = jd.local_sgd(SGD, period=2)
-    trainers = [jd.execute(algorithm, pull, workers=8, mesh=mesh_of(d)) for d in (1, 8, 4)]
+    trainers = [form.execute(algorithm, pull, workers=8, mesh=mesh_of(d)) for d in (1, 8, 4)]
     states = [trainer.init(jnp.zeros(3)) for trainer in trainers]
     for _ in range(4):
         states = [t.step(s, TARGETS)[0] for t, s in zip(trainers, states, strict=True)]
@@ -225,8 +233,9 @@ def test_trainers_may_alternate():
 
 
 @pytest.mark.parametrize("devices", cases.one_in(3, [1, 2, 4, 8]))
-def test_idle_workers_deliver_nothing(devices):
-    trainer = jd.execute(every_other(), pull, workers=8, mesh=mesh_of(devices))
+@in_every_form_with_workers
+def test_idle_workers_deliver_nothing(form, devices):
+    trainer = form.execute(every_other(), pull, workers=8, mesh=mesh_of(devices))
     state, metrics = trainer.step(trainer.init(jnp.zeros(3)), TARGETS)
     points = np.asarray(trainer.gradient_at(state))
     busy = np.arange(8) % 2 == 0
@@ -323,7 +332,8 @@ def test_every_worker_and_step_has_a_key_of_its_own_on_any_layout():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("devices", cases.one_in(2, [2, 8]))
-def test_microbatches_add_up_to_one_big_batch(x64, devices):
+@in_every_form_with_workers
+def test_microbatches_add_up_to_one_big_batch(form, x64, devices):
     draw = np.random.default_rng(0)
     data = {"x": draw.normal(size=(8, 12, 4)), "y": draw.normal(size=(8, 12))}
 
@@ -333,7 +343,7 @@ def test_microbatches_add_up_to_one_big_batch(x64, devices):
 
     ends = []
     for parts in (1, 3, 12):
-        trainer = jd.execute(
+        trainer = form.execute(
             jd.gossip(SGD, jd.topology.ring(8)),
             regression,
             workers=8,
@@ -372,17 +382,19 @@ def test_bfloat16_compute_keeps_a_float32_state():
 
 
 @pytest.mark.medium
-def test_nothing_downcasts_float64(x64):
+@in_every_form_with_workers
+def test_nothing_downcasts_float64(form, x64):
     data = references.quadratic(8, 5, seed=0)
-    trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(8)), cases.loss, workers=8)
+    trainer = form.execute(jd.gossip(SGD, jd.topology.ring(8)), cases.loss, workers=8)
     state, metrics = trainer.step(trainer.init(jnp.ones(5)), data.arrays(0))
     assert trainer.readout(state).dtype == metrics["loss"].dtype == jnp.float64
 
 
 @pytest.mark.medium
-def test_the_callers_parameters_survive_and_the_old_state_is_donated():
+@in_every_form_with_workers
+def test_the_callers_parameters_survive_and_the_old_state_is_donated(form):
     for given in (jnp.zeros(3), np.zeros(3, np.float32)):
-        trainer = jd.execute(jd.gossip(SGD, jd.topology.ring(8)), pull, workers=8)
+        trainer = form.execute(jd.gossip(SGD, jd.topology.ring(8)), pull, workers=8)
         state = trainer.init(given)
         old = state.local.params
         for _ in range(3):
@@ -392,9 +404,12 @@ def test_the_callers_parameters_survive_and_the_old_state_is_donated():
 
 
 @pytest.mark.medium
-def test_evaluate_gives_the_readout_and_each_workers_own_model():
+@in_every_form_with_workers
+def test_evaluate_gives_the_readout_and_each_workers_own_model(form):
     for devices in (2, 8):
-        trainer = jd.execute(jd.local_sgd(SGD, period=100), pull, workers=8, mesh=mesh_of(devices))
+        trainer = form.execute(
+            jd.local_sgd(SGD, period=100), pull, workers=8, mesh=mesh_of(devices)
+        )
         state, _ = trainer.step(trainer.init(jnp.zeros(3)), TARGETS)
         metric = lambda x, offset: {"sum": jnp.sum(x) + offset}  # noqa: E731
         got = trainer.evaluate(state, metric, np.float32(1))
@@ -422,7 +437,8 @@ IN_A_PMAP = {
 
 @pytest.mark.medium
 @pytest.mark.parametrize("name", cases.one_in(3, IN_A_PMAP))
-def test_an_algorithm_runs_inside_a_custom_pmap(name):
+@in_every_form_with_workers
+def test_an_algorithm_runs_inside_a_custom_pmap(form, name):
     algorithm = IN_A_PMAP[name]
     start = jax.pmap(lambda _: algorithm.init(jnp.zeros(3)), axis_name="worker")(TARGETS)
 
@@ -432,7 +448,7 @@ def test_an_algorithm_runs_inside_a_custom_pmap(name):
         return algorithm.update(grads, state, key=jax.random.key(0), value=value, objective=None)
 
     step, read = (jax.pmap(f, axis_name="worker") for f in (update, algorithm.readout))
-    trainer = jd.execute(algorithm, pull, workers=8)
+    trainer = form.execute(algorithm, pull, workers=8)
     state, mine = start, trainer.init(jnp.zeros(3))
     for _ in range(6):
         state, (mine, _) = step(state, TARGETS), trainer.step(mine, TARGETS)
@@ -441,7 +457,8 @@ def test_an_algorithm_runs_inside_a_custom_pmap(name):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("mapped", cases.sample(["pmap", "shard_map"], ["shard_map"]))
-def test_as_optax_follows_the_trainer(mapped):
+@in_every_form_with_workers
+def test_as_optax_follows_the_trainer(form, mapped):
     algorithm = jd.diloco(SGD, optax.sgd(0.7, momentum=0.9), period=3)
     optimizer = jd.as_optax(algorithm)
 
@@ -478,7 +495,7 @@ def test_as_optax_follows_the_trainer(mapped):
                 )
             )(TARGETS)
         )
-    trainer = jd.execute(algorithm, pull, workers=8)
+    trainer = form.execute(algorithm, pull, workers=8)
     state = trainer.init(jnp.zeros(3))
     for _ in range(7):
         state, _ = trainer.step(state, TARGETS)

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from support.call_forms import in_every_form, in_every_form_with_workers
 from support.compilations import compilations
 
 import jaxdist as jd
@@ -38,8 +39,9 @@ def test_a_loss_is_traced_once_for_the_checks_and_its_gradient(devices):
     assert len(traced) == 2
 
 
-def test_a_lambda_in_a_loop_is_traced_once():
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
+@in_every_form
+def test_a_lambda_in_a_loop_is_traced_once(form):
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
     state, batch = trainer.init(jnp.ones(3)), np.ones(3, np.float32)
     for known in (False, True, True):
         with compilations() as compiled:
@@ -78,8 +80,9 @@ class Scaled:
 
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", ["a method", "a closure", "a partial function", "an array"])
-def test_a_metric_sees_what_has_changed_outside(kind):
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
+@in_every_form_with_workers
+def test_a_metric_sees_what_has_changed_outside(form, kind):
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
     state, model, scales = trainer.init(jnp.ones(3)), Scaled(1.0), np.ones(1, np.float32)
     metric = {
         "a method": model.metric,
@@ -97,7 +100,8 @@ def test_a_metric_sees_what_has_changed_outside(kind):
 
 
 @pytest.mark.medium
-def test_a_jitted_metric_is_not_traced_again_for_the_same_shapes():
+@in_every_form_with_workers
+def test_a_jitted_metric_is_not_traced_again_for_the_same_shapes(form):
     traced = []
 
     @jax.jit
@@ -105,7 +109,7 @@ def test_a_jitted_metric_is_not_traced_again_for_the_same_shapes():
         traced.append(batch.shape)
         return total(params, batch)
 
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
     state = trainer.init(jnp.ones(3))
     for size, known in ((3, False), (3, True), (1, False), (3, True)):
         traced.clear()

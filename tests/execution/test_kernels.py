@@ -10,6 +10,7 @@ import pytest
 from cases import one_in
 from jax.experimental import pallas as pl
 from jax.sharding import PartitionSpec as P
+from support.call_forms import in_every_form_with_workers
 
 import jaxdist as jd
 from jaxdist.execution.sharding.state_sharding import default_mesh
@@ -55,9 +56,9 @@ fused.defvjp(
 )
 
 
-def trained(loss, start, batches, method, **options):
+def trained(form, loss, start, batches, method, **options):
     """The losses and the parameters after a step on each batch."""
-    trainer = jd.execute(METHODS[method], loss, workers=W, **options)
+    trainer = form.execute(METHODS[method], loss, workers=W, **options)
     state, losses = trainer.init(start), []
     for batch in batches:
         state, metrics = trainer.step(state, batch)
@@ -71,7 +72,8 @@ def assert_equal(reached, expected):
 
 @pytest.mark.parametrize("layout", one_in(3, LAYOUTS))
 @pytest.mark.parametrize("method", METHODS)
-def test_a_kernel_with_a_gradient_of_its_own_trains_as_plain_jax(method, layout):
+@in_every_form_with_workers
+def test_a_kernel_with_a_gradient_of_its_own_trains_as_plain_jax(form, method, layout):
     draw = np.random.default_rng(0).normal
     start = [np.float32(draw(size=(4, 4))) / 2 for _ in range(2)]
     batches = np.float32(draw(size=(3, W, 6, 4)))
@@ -83,13 +85,15 @@ def test_a_kernel_with_a_gradient_of_its_own_trains_as_plain_jax(method, layout)
         return jax.checkpoint(loss) if layout == "remat" else loss
 
     reached, expected = (
-        trained(loss_with(f), start, batches, method, **LAYOUTS[layout]) for f in (fused, plain)
+        trained(form, loss_with(f), start, batches, method, **LAYOUTS[layout])
+        for f in (fused, plain)
     )
     assert_equal(reached, expected)
 
 
 @pytest.mark.parametrize("method", ["all_reduce", "gossip"])
-def test_a_flash_kernel_of_jax_trains_as_plain_attention(method):
+@in_every_form_with_workers
+def test_a_flash_kernel_of_jax_trains_as_plain_attention(form, method):
     draw = np.random.default_rng(0).normal
     start, batches = np.float32(draw(size=(3, 1, 8, 8))), np.float32(draw(size=(2, W, 2, 128, 8)))
 
@@ -101,7 +105,7 @@ def test_a_flash_kernel_of_jax_trains_as_plain_attention(method):
         return loss
 
     reached, expected = (
-        trained(loss_with(f), start, batches, method, **LAYOUTS["remat"])
+        trained(form, loss_with(f), start, batches, method, **LAYOUTS["remat"])
         for f in (partial(splash, interpret=True), attend)
     )
     assert_equal(reached, expected)

@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from support.call_forms import in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
 
@@ -23,8 +24,8 @@ def repeat_loss(w, x, key):
     return metrics["loss"], metrics
 
 
-def train(loss_fn, params=0.0, **options):
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.5)), loss_fn, workers=2, **options)
+def train(form, loss_fn, params=0.0, **options):
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.5)), loss_fn, workers=2, **options)
     state = trainer.init(params)
     for _ in range(2):
         state, metrics = trainer.step(state, TARGETS)
@@ -44,8 +45,9 @@ PLAIN = {
 
 
 @pytest.mark.parametrize("name", PLAIN)
-def test_each_form_trains_the_same_model(name):
-    model, metrics = train(PLAIN[name])
+@in_every_form
+def test_each_form_trains_the_same_model(form, name):
+    model, metrics = train(form, PLAIN[name])
     assert model == 2.25
     assert metrics == {"loss": np.mean((1.5 - TARGETS) ** 2) / 2}
 
@@ -64,32 +66,37 @@ WITH_KEY_AND_STEP = {
 
 
 @pytest.mark.parametrize("name", WITH_KEY_AND_STEP)
-def test_the_key_and_the_step_reach_their_parameters(name):
-    _, metrics = train(WITH_KEY_AND_STEP[name])
+@in_every_form_with_workers
+def test_the_key_and_the_step_reach_their_parameters(form, name):
+    _, metrics = train(form, WITH_KEY_AND_STEP[name])
     step_key = jax.random.fold_in(jax.random.key(0), 1)
     draws = [jax.random.uniform(jax.random.fold_in(step_key, worker)) for worker in (0, 1)]
     assert (metrics["draw"], metrics["count"]) == (pytest.approx(np.mean(draws)), 1)
 
 
-def test_a_loss_may_make_its_keys_from_the_step():
+@in_every_form
+def test_a_loss_may_make_its_keys_from_the_step(form):
     make_key = partial(jax.random.fold_in, jax.random.PRNGKey(7))
-    _, metrics = train(lambda w, x, step: report(w, x, make_key(step), step))
+    _, metrics = train(form, lambda w, x, step: report(w, x, make_key(step), step))
     assert metrics["draw"] == jax.random.uniform(make_key(1))
 
 
-def test_another_metric_named_loss_is_kept_next_to_the_loss():
-    _, metrics = train(lambda w, x: (error(w, x) + 1, {"loss": error(w, x)}), accumulate=2)
+@in_every_form
+def test_another_metric_named_loss_is_kept_next_to_the_loss(form):
+    _, metrics = train(form, lambda w, x: (error(w, x) + 1, {"loss": error(w, x)}), accumulate=2)
     assert metrics == {"loss": 3.875, "aux.loss": 2.875}
 
 
-def test_a_bare_loss_updates_the_state_of_an_nnx_module():
+@in_every_form
+def test_a_bare_loss_updates_the_state_of_an_nnx_module(form):
     norm = nnx.BatchNorm(1, momentum=0.5, rngs=nnx.Rngs(0))
-    model, _ = train(lambda norm, x: norm(x[:, None]).mean(), norm)
+    model, _ = train(form, lambda norm, x: norm(x[:, None]).mean(), norm)
     assert model.mean[0] == 2.25
 
 
 @pytest.mark.interop
-def test_a_loss_may_use_up_a_state_of_equinox_outside_of_vmap():
+@in_every_form
+def test_a_loss_may_use_up_a_state_of_equinox_outside_of_vmap(form):
     eqx = pytest.importorskip("equinox")
 
     class Counted(eqx.Module):
@@ -105,5 +112,5 @@ def test_a_loss_may_use_up_a_state_of_equinox_outside_of_vmap():
         return error(model.w, x), {"state": state.set(model.calls, state.get(model.calls) + 1)}
 
     model, state = eqx.nn.make_with_state(Counted)()
-    trained, _ = train(loss_fn, {"model": model, "state": state}, mutable="state")
+    trained, _ = train(form, loss_fn, {"model": model, "state": state}, mutable="state")
     assert (trained["model"].w, trained["state"].get(model.calls)) == (2.25, 2)

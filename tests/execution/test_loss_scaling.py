@@ -6,6 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from support.call_forms import in_every_form, in_every_form_with_workers
 from trajectories import batch, mesh_of, problem
 
 import jaxdist as jd
@@ -23,8 +24,8 @@ def linear_loss(w, x):
     return (w * x).astype(jnp.float32).mean()
 
 
-def make_trainer(algorithm, loss=linear_loss, *, workers=4, dtype=jnp.float16, **options):
-    return jd.execute(algorithm, loss, workers=workers, compute_dtype=dtype, **options)
+def make_trainer(form, algorithm, loss=linear_loss, *, workers=4, dtype=jnp.float16, **options):
+    return form.execute(algorithm, loss, workers=workers, compute_dtype=dtype, **options)
 
 
 def train(trainer, gradients=GRADIENTS, start=0.0):
@@ -33,7 +34,8 @@ def train(trainer, gradients=GRADIENTS, start=0.0):
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 @pytest.mark.parametrize("name", ["all_reduce", "diloco"])
-def test_tiny_gradients_train_as_in_float32(name, accumulate):
+@in_every_form_with_workers
+def test_tiny_gradients_train_as_in_float32(form, name, accumulate):
     rng = np.random.default_rng(0)
     x = rng.normal(size=(6, 2, 8, 3)).astype(np.float32)
     sgd = optax.sgd(1e7)
@@ -44,7 +46,7 @@ def test_tiny_gradients_train_as_in_float32(name, accumulate):
             return 1e-8 * (((x @ w).astype(jnp.float32) - 1) ** 2).mean()
 
         trainer = make_trainer(
-            algorithm, loss, workers=2, dtype=dtype, accumulate=accumulate, mesh=mesh_of(1)
+            form, algorithm, loss, workers=2, dtype=dtype, accumulate=accumulate, mesh=mesh_of(1)
         )
         return trainer.readout(trainer.steps(trainer.init(jnp.zeros(3)), x)[0])
 
@@ -56,8 +58,10 @@ def test_tiny_gradients_train_as_in_float32(name, accumulate):
 
 @pytest.mark.parametrize(("devices", "accumulate"), [(4, 1), (2, 2)])
 @pytest.mark.parametrize("make", [jd.all_reduce, jd.sharded_all_reduce])
-def test_workers_that_share_a_model_skip_together(make, devices, accumulate):
+@in_every_form_with_workers
+def test_workers_that_share_a_model_skip_together(form, make, devices, accumulate):
     trainer = make_trainer(
+        form,
         make(MOMENTUM),
         mesh=mesh_of(devices),
         accumulate=accumulate,
@@ -78,8 +82,9 @@ def test_workers_that_share_a_model_skip_together(make, devices, accumulate):
 
 
 @pytest.mark.parametrize("devices", [4, 1])
-def test_a_worker_of_diloco_skips_alone_and_takes_part_in_the_outer_step(devices):
-    trainer = make_trainer(DILOCO, mesh=mesh_of(devices), metrics="workers")
+@in_every_form_with_workers
+def test_a_worker_of_diloco_skips_alone_and_takes_part_in_the_outer_step(form, devices):
+    trainer = make_trainer(form, DILOCO, mesh=mesh_of(devices), metrics="workers")
     state, metrics = train(trainer)
 
     z, x, trace = 0.0, np.zeros(4), np.zeros(4)
@@ -94,45 +99,53 @@ def test_a_worker_of_diloco_skips_alone_and_takes_part_in_the_outer_step(devices
     assert np.log2(metrics["workers"]["loss_scale"][-1]).tolist() == [14, 15, 14, 15]
 
 
-def test_the_local_state_is_read_as_without_a_scale():
-    local = make_trainer(DILOCO).abstract_state(0.0).local
+@in_every_form_with_workers
+def test_the_local_state_is_read_as_without_a_scale(form):
+    local = make_trainer(form, DILOCO).abstract_state(0.0).local
     params, *others = local
     assert params is local[0] is local.params is local._asdict()["params"]
     assert len(local) == len(local._fields) == 1 + len(others)
 
 
-def test_the_clock_of_a_server_runs_during_a_skipped_step():
-    _, metrics = train(make_trainer(jd.downpour(MOMENTUM, clock=jd.clock.constant(4))))
+@in_every_form_with_workers
+def test_the_clock_of_a_server_runs_during_a_skipped_step(form):
+    _, metrics = train(make_trainer(form, jd.downpour(MOMENTUM, clock=jd.clock.constant(4))))
     assert metrics["simulated_seconds"].tolist() == [1, 2, 3, 4, 5, 6]
     assert metrics["server_version"].tolist() == [4, 4, 8, 12, 12, 16]
 
 
-def test_a_skipped_step_does_not_take_a_delayed_model_back():
-    trainer = make_trainer(jd.delayed(optax.sgd(1.0), delay=2))
+@in_every_form
+def test_a_skipped_step_does_not_take_a_delayed_model_back(form):
+    trainer = make_trainer(form, jd.delayed(optax.sgd(1.0), delay=2))
     assert trainer.readout(train(trainer)[0]) == -GRADIENTS[[0, 2, 3, 5]].mean(1).sum()
 
 
 @pytest.mark.parametrize("algorithm", [jd.all_reduce(MOMENTUM), DILOCO], ids=["shared", "local"])
-def test_an_occasional_nan_batch_is_skipped_and_leaves_the_scale(algorithm):
-    trainer = make_trainer(algorithm)
+@in_every_form_with_workers
+def test_an_occasional_nan_batch_is_skipped_and_leaves_the_scale(form, algorithm):
+    trainer = make_trainer(form, algorithm)
     state, metrics = train(trainer, np.where(GRADIENTS == 64, np.nan, GRADIENTS))
     assert np.isfinite(trainer.readout(state))
     assert metrics["loss_scale"].tolist() == [2**15] * 6
 
 
-def test_kept_entries_add_to_the_targets_of_a_task():
+@in_every_form_with_workers
+def test_kept_entries_add_to_the_targets_of_a_task(form):
     @keep_targets("y")
     def loss(w, batch):
         assert [x.dtype for x in batch.values()] == [jnp.float32, jnp.float32, jnp.bfloat16]
         return w
 
-    trainer = make_trainer(DILOCO, loss, dtype=jd.MixedPrecision(jnp.bfloat16, keep_batch="x"))
+    trainer = make_trainer(
+        form, DILOCO, loss, dtype=jd.MixedPrecision(jnp.bfloat16, keep_batch="x")
+    )
     trainer.check(trainer.abstract_state(0.0), dict.fromkeys("xyz", GRADIENTS.T))
 
 
-def test_local_steps_send_nothing_for_the_scale():
+@in_every_form_with_workers
+def test_local_steps_send_nothing_for_the_scale(form):
     def count_reductions(dtype):
-        trainer = make_trainer(DILOCO, dtype=dtype, metrics="workers")
+        trainer = make_trainer(form, DILOCO, dtype=dtype, metrics="workers")
         return (
             trainer.lower(jnp.zeros(()), np.zeros((4, 2), np.float32)).as_text().count("all_reduce")
         )
@@ -140,9 +153,11 @@ def test_local_steps_send_nothing_for_the_scale():
     assert count_reductions(jnp.float16) == count_reductions(None) > 0
 
 
-def test_the_scale_grows_up_to_its_limit(monkeypatch):
+@in_every_form_with_workers
+def test_the_scale_grows_up_to_its_limit(form, monkeypatch):
     monkeypatch.setattr(loss_scaling, "GROWTH_STEPS", 2)
     trainer = make_trainer(
+        form,
         DILOCO,
         lambda w, x: 1e-6 * linear_loss(w, x),
         dtype=jd.MixedPrecision(jnp.float16, loss_scale=2**22),
@@ -152,8 +167,9 @@ def test_the_scale_grows_up_to_its_limit(monkeypatch):
 
 
 @pytest.mark.parametrize("algorithm", [jd.all_reduce(MOMENTUM), DILOCO], ids=["shared", "local"])
-def test_many_bad_batches_are_reported_as_a_divergence_and_harm_no_weight(algorithm):
-    trainer = make_trainer(algorithm, finite=True)
+@in_every_form_with_workers
+def test_many_bad_batches_are_reported_as_a_divergence_and_harm_no_weight(form, algorithm):
+    trainer = make_trainer(form, algorithm, finite=True)
     waits = loss_scaling.MOST_BAD_BATCHES
     state, metrics = train(trainer, np.full((2 * waits, 4), np.nan, np.float32), start=0.5)
     assert metrics["finite"].all((1, 2)).tolist() == [True] * waits + [False] * waits
@@ -162,9 +178,12 @@ def test_many_bad_batches_are_reported_as_a_divergence_and_harm_no_weight(algori
 
 
 @pytest.mark.parametrize("algorithm", [jd.all_reduce(MOMENTUM), DILOCO], ids=["shared", "local"])
-def test_bad_batches_in_a_row_neither_shrink_the_scale_nor_delay_its_growth(algorithm, monkeypatch):
+@in_every_form_with_workers
+def test_bad_batches_in_a_row_neither_shrink_the_scale_nor_delay_its_growth(
+    form, algorithm, monkeypatch
+):
     monkeypatch.setattr(loss_scaling, "GROWTH_STEPS", 3)
-    trainer = make_trainer(algorithm, dtype=jd.MixedPrecision(jnp.float16, loss_scale=1))
+    trainer = make_trainer(form, algorithm, dtype=jd.MixedPrecision(jnp.float16, loss_scale=1))
     gradients = np.array(
         [np.nan, np.nan, 1, np.nan, np.nan, 1, np.nan, 1, np.nan, np.nan], np.float32
     )
@@ -182,23 +201,27 @@ def test_bad_batches_in_a_row_neither_shrink_the_scale_nor_delay_its_growth(algo
     ],
     ids=["shared", "local"],
 )
-def test_mutable_and_personal_arrays_skip_with_the_model(algorithm, steps):
+@in_every_form_with_workers
+def test_mutable_and_personal_arrays_skip_with_the_model(form, algorithm, steps):
     def loss(model, x):
         return linear_loss(model["w"], x) - model["head"].astype(jnp.float32), {
             "seen": model["seen"] + 1
         }
 
-    trainer = make_trainer(algorithm, loss, mutable="seen", personal="head")
+    trainer = make_trainer(form, algorithm, loss, mutable="seen", personal="head")
     state, _ = train(trainer, start={name: jnp.zeros(()) for name in ("w", "head", "seen")})
     models = trainer.evaluated_at(state)
     assert models["head"].tolist() == models["seen"].tolist() == steps
 
 
 @cases.by_default(cases.FIRST_OF_FAMILIES[2:4], cases.FIRST)
-def test_every_algorithm_trains_on_after_an_overflow(name, label, standard_promotion):
+@in_every_form_with_workers
+def test_every_algorithm_trains_on_after_an_overflow(form, name, label, standard_promotion):
     case, data = cases.case(name, label), problem(8)
     precision = jd.MixedPrecision(jnp.float16, loss_scale=16)
-    trainer = make_trainer(case.make(8), cases.loss, workers=8, dtype=precision, mesh=mesh_of(2))
+    trainer = make_trainer(
+        form, case.make(8), cases.loss, workers=8, dtype=precision, mesh=mesh_of(2)
+    )
     state = trainer.init(cases.start(5, np.float32, parts=case.parts))
     readouts = []
     for step in range(16):
@@ -213,8 +236,9 @@ def test_every_algorithm_trains_on_after_an_overflow(name, label, standard_promo
 
 
 @pytest.mark.medium
-def test_a_checkpoint_has_the_scale_and_serves_other_dtypes(tmp_path):
-    half, full = make_trainer(DILOCO), make_trainer(DILOCO, dtype=None)
+@in_every_form_with_workers
+def test_a_checkpoint_has_the_scale_and_serves_other_dtypes(form, tmp_path):
+    half, full = make_trainer(form, DILOCO), make_trainer(form, DILOCO, dtype=None)
     state, _ = train(half)
     jd.checkpoint.save(tmp_path, 6, state)
     restored = jd.checkpoint.restore(tmp_path, half.abstract_state(0.0)).state
@@ -227,22 +251,24 @@ def test_a_checkpoint_has_the_scale_and_serves_other_dtypes(tmp_path):
     assert not restored.local.loss_scale.exponent.any()
 
 
-def test_new_workers_begin_with_the_lowest_scale():
-    four, two = make_trainer(DILOCO), make_trainer(DILOCO, workers=2)
+@in_every_form_with_workers
+def test_new_workers_begin_with_the_lowest_scale(form):
+    four, two = make_trainer(form, DILOCO), make_trainer(form, DILOCO, workers=2)
     state, _ = jd.resize(train(four)[0], four, two)
     _, metrics = two.step(state, np.ones((2, 2), np.float32))
     assert metrics["loss_scale"] == 2**14
 
 
 @pytest.mark.parametrize("keep_batch", [1, "1/year", ["1"]])
-def test_kept_entries_of_a_batch_are_exact(keep_batch, standard_promotion):
+@in_every_form_with_workers
+def test_kept_entries_of_a_batch_are_exact(form, keep_batch, standard_promotion):
     def loss(w, batch):
         x, targets = batch
         assert (x.dtype, targets["year"].dtype) == (jnp.bfloat16, jnp.float32)
         return (w * x).mean(), {"year": (w + targets["year"]).mean()}
 
     precision = jd.MixedPrecision(jnp.bfloat16, keep_batch=keep_batch)
-    trainer = make_trainer(DILOCO, loss, dtype=precision, accumulate=2)
+    trainer = make_trainer(form, DILOCO, loss, dtype=precision, accumulate=2)
     years = np.full((4, 2), 2019, np.float32)
     _, metrics = trainer.step(trainer.init(0.0), (years, {"year": years}))
     assert metrics["year"].item() == 2019
@@ -251,27 +277,30 @@ def test_kept_entries_of_a_batch_are_exact(keep_batch, standard_promotion):
 @pytest.mark.parametrize(
     "options", [{"keep_batch": "year"}, {"loss_scale": 0}, {"loss_scale": True}]
 )
-def test_an_invalid_option_is_named(options):
+@in_every_form_with_workers
+def test_an_invalid_option_is_named(form, options):
     with pytest.raises(jd.Refused, match=f"{next(iter(options))}="):
-        train(make_trainer(DILOCO, dtype=jd.MixedPrecision(jnp.float16, **options)))
+        train(make_trainer(form, DILOCO, dtype=jd.MixedPrecision(jnp.float16, **options)))
 
 
 @pytest.mark.parametrize("dtype", [np.float32, bool])
-def test_the_count_of_a_mask_does_not_overflow(dtype, standard_promotion):
+@in_every_form
+def test_the_count_of_a_mask_does_not_overflow(form, dtype, standard_promotion):
     def fit(reduce):
         def loss(w, mask):
             return reduce(w * mask) / jnp.maximum(reduce(mask), 1)
 
-        trainer = make_trainer(jd.all_reduce(MOMENTUM), loss, workers=1)
+        trainer = make_trainer(form, jd.all_reduce(MOMENTUM), loss, workers=1)
         state, _ = trainer.step(trainer.init(0.0), np.ones((1, 64, 1024), dtype))
         return trainer.readout(state)
 
     assert fit(jnp.sum) == fit(jnp.mean) == -0.5
 
 
-def test_an_error_from_float32_noise_names_the_compute_dtype():
+@in_every_form_with_workers
+def test_an_error_from_float32_noise_names_the_compute_dtype(form):
     def loss(w, x, key):
         return jax.lax.mul(w, jax.random.normal(key))
 
     with pytest.raises(TypeError, match="compute_dtype casts the weights"):
-        train(make_trainer(DILOCO, loss))
+        train(make_trainer(form, DILOCO, loss))

@@ -10,6 +10,7 @@ from cases import sample
 from flax import nnx
 from jax import lax
 from jax.sharding import PartitionSpec as P
+from support.call_forms import in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
 
@@ -111,14 +112,17 @@ LAYOUTS = sample(
 
 @pytest.mark.medium
 @pytest.mark.parametrize(("devices", "name"), LAYOUTS)
+@in_every_form_with_workers
 def test_a_loss_that_runs_under_jit_has_the_same_gradient_in_a_worker(
-    standard_promotion, name, devices
+    form, standard_promotion, name, devices
 ):
     loss, params = LOSSES[name], start(name)
     each = [jax.jit(jax.value_and_grad(loss))(params, x) for x in X]
     algorithm = jd.gossip(optax.sgd(0.1), jd.topology.complete(W))
     allow = "fixed_key" if name == "poisson" else ()
-    trainer = jd.execute(algorithm, of_worker(loss), workers=W, mesh=mesh_of(devices), allow=allow)
+    trainer = form.execute(
+        algorithm, of_worker(loss), workers=W, mesh=mesh_of(devices), allow=allow
+    )
     state, metrics = trainer.step(trainer.init(params), X)
     np.testing.assert_allclose(metrics["loss"], np.mean([v for v, _ in each]), rtol=1e-5)
     slope = jax.tree.map(lambda *leaves: sum(leaves) / W, *[g for _, g in each])
@@ -193,8 +197,9 @@ def layers(p, batch, key):
 
 
 @pytest.mark.parametrize("devices", [1, 2])
-def test_remat_and_the_scopes_of_a_loss_stay_in_the_program(devices):
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), layers, workers=2, mesh=mesh_of(devices))
+@in_every_form
+def test_remat_and_the_scopes_of_a_loss_stay_in_the_program(form, devices):
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), layers, workers=2, mesh=mesh_of(devices))
     lowered = trainer.lower({"w": jnp.ones((3, 4))}, X[:2])
     assert "tower" in lowered.as_text(debug_info=True)
     assert "optimization_barrier" in lowered.as_text()
@@ -227,17 +232,21 @@ def test_a_recurrent_loss_runs_on_workers_of_several_devices(options):
 
 
 @pytest.mark.medium
-def test_a_metric_may_scan_from_a_constant():
-    trainer = jd.execute(jd.gossip(optax.sgd(0.1), jd.topology.ring(W)), of_worker(scan), workers=W)
+@in_every_form_with_workers
+def test_a_metric_may_scan_from_a_constant(form):
+    trainer = form.execute(
+        jd.gossip(optax.sgd(0.1), jd.topology.ring(W)), of_worker(scan), workers=W
+    )
     measured = trainer.evaluate(trainer.init(START), scan, X[0])
     np.testing.assert_allclose(measured.workers, [scan(START, X[0])] * W, rtol=1e-6)
     np.testing.assert_allclose(measured.readout, scan(START, X[0]), rtol=1e-6)
 
 
 @pytest.mark.medium
-def test_what_a_loss_closes_over_stays_a_value_of_its_own():
+@in_every_form_with_workers
+def test_what_a_loss_closes_over_stays_a_value_of_its_own(form):
     table = jnp.arange(8.0)
-    trainer = jd.execute(
+    trainer = form.execute(
         jd.all_reduce(optax.sgd(1.0)),
         of_worker(lambda p, x: (table * x[:, 0]).mean() * p),
         workers=W,
@@ -249,10 +258,11 @@ def test_what_a_loss_closes_over_stays_a_value_of_its_own():
 
 
 @pytest.mark.parametrize("parts", sample([1, 512, 1024], [1024]))
-def test_gradients_of_microbatches_are_summed_in_float32(parts):
+@in_every_form
+def test_gradients_of_microbatches_are_summed_in_float32(form, parts):
     """In bfloat16 the sum of 1,024 ones is 256."""
     loss = of_worker(lambda p, x: jnp.mean(p * x))
-    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=1, accumulate=parts)
+    trainer = form.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=1, accumulate=parts)
     state = trainer.init(jnp.zeros((), jnp.bfloat16))
     state, _ = trainer.step(state, np.ones((1, 1024), jnp.bfloat16))
     assert float(trainer.readout(state)) == -1.0
@@ -260,7 +270,8 @@ def test_gradients_of_microbatches_are_summed_in_float32(parts):
 
 
 @pytest.mark.medium
-def test_the_objective_of_microbatches_has_the_gradient_of_the_whole():
+@in_every_form_with_workers
+def test_the_objective_of_microbatches_has_the_gradient_of_the_whole(form):
     """Its slope is summed in float32 as well."""
 
     def update(grads, state, *, key, value, objective):
@@ -275,16 +286,17 @@ def test_the_objective_of_microbatches_has_the_gradient_of_the_whole():
         readout=lambda s: jd.mean(s.local),
     )
     loss = of_worker(lambda p, x: jnp.mean(p * x))
-    trainer = jd.execute(algorithm, loss, workers=1, accumulate=1024)
+    trainer = form.execute(algorithm, loss, workers=1, accumulate=1024)
     state = trainer.init(jnp.zeros((), jnp.bfloat16))
     state, _ = trainer.step(state, np.ones((1, 1024), jnp.bfloat16))
     assert float(trainer.readout(state)) == -1.0
 
 
-def test_complex_aux_keeps_its_imaginary_part_over_microbatches():
+@in_every_form
+def test_complex_aux_keeps_its_imaginary_part_over_microbatches(form):
     def loss(p, x, key):
         return jnp.mean(p * x), {"z": jax.lax.complex(0.0 * p, jnp.mean(x))}
 
-    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=1, accumulate=2)
+    trainer = form.execute(jd.all_reduce(optax.sgd(1.0)), loss, workers=1, accumulate=2)
     _, metrics = trainer.step(trainer.init(jnp.zeros(())), np.ones((1, 4), np.float32))
     assert complex(metrics["z"]) == 1j

@@ -7,6 +7,7 @@ import optax
 import pytest
 from flax import linen as nn
 from flax import nnx
+from support.call_forms import in_every_form
 
 import jaxdist as jd
 
@@ -14,15 +15,17 @@ pytestmark = pytest.mark.usefixtures("standard_promotion")
 X = np.random.default_rng(0).normal(size=(3, 4, 2)).astype(np.float32)
 
 
-def trainer_of(loss, **options):
-    return jd.execute(jd.all_reduce(optax.adamw(0.1, weight_decay=0.5)), loss, workers=3, **options)
+def trainer_of(form, loss, **options):
+    return form.execute(
+        jd.all_reduce(optax.adamw(0.1, weight_decay=0.5)), loss, workers=3, **options
+    )
 
 
-def check(model, change, **options):
+def check(form, model, change, **options):
     def loss(model, x, key):
         return x.sum(), change(model) or {}
 
-    trainer = trainer_of(loss, **options)
+    trainer = trainer_of(form, loss, **options)
     trainer.check(trainer.abstract_state(model), X)
 
 
@@ -101,13 +104,15 @@ LOST = {
 
 
 @pytest.mark.parametrize("message", LOST)
-def test_an_update_that_is_not_applied_exactly_is_rejected(message):
+@in_every_form
+def test_an_update_that_is_not_applied_exactly_is_rejected(form, message):
     make, change, options = LOST[message]
     with pytest.raises(jd.Refused, match=message):
-        check(make(), change, **options)
+        check(form, make(), change, **options)
 
 
-def test_a_module_that_is_updated_in_place_may_also_report_its_state():
+@in_every_form
+def test_a_module_that_is_updated_in_place_may_also_report_its_state(form):
     class Counter(Net):
         def __init__(self):
             super().__init__()
@@ -118,104 +123,119 @@ def test_a_module_that_is_updated_in_place_may_also_report_its_state():
         net.count[...] += 1
         return {"count": 2 * net.count[...]}
 
-    check(Counter(), update, mutable=["target", "count"])
+    check(form, Counter(), update, mutable=["target", "count"])
     with pytest.raises(jd.Refused, match="'count', which is in an NNX module"):
-        check(Counter(), lambda net: {"count": net.count[...] + 1}, mutable="count")
+        check(form, Counter(), lambda net: {"count": net.count[...] + 1}, mutable="count")
 
 
-def test_state_that_begins_as_the_error_advises_keeps_its_fractions():
-    trainer = trainer_of(lambda m, x, key: (m["w"], {"b": 0.9 * m["b"] + 0.5}), mutable="b")
+@in_every_form
+def test_state_that_begins_as_the_error_advises_keeps_its_fractions(form):
+    trainer = trainer_of(form, lambda m, x, key: (m["w"], {"b": 0.9 * m["b"] + 0.5}), mutable="b")
     state = trainer.init({"w": 1.0, "b": jnp.asarray(0, jnp.float32)})
     state, _ = trainer.steps(state, np.stack([X] * 10))
     assert float(trainer.readout(state)["b"]) == pytest.approx(5 * (1 - 0.9**10))
 
 
-def test_a_loss_may_write_back_the_state_of_a_functional_call():
+@in_every_form
+def test_a_loss_may_write_back_the_state_of_a_functional_call(form):
     def call(net):
         _, (_, state) = nnx.call(nnx.split(net)).online(jnp.ones(2))
         nnx.update(net, state)
 
-    check(Net(), call)
+    check(form, Net(), call)
 
 
-def test_a_module_may_store_an_array_that_the_next_step_would_not_read():
+@in_every_form
+def test_a_module_may_store_an_array_that_the_next_step_would_not_read(form):
     def attend(net):
         net.carry = nn.softmax(net.online(jnp.ones(2)))
         return {"output": net.carry.mean()}
 
-    check(Net(), attend)
+    check(form, Net(), attend)
 
 
-def test_a_module_may_store_a_number_or_a_variable_that_every_call_sets_anew():
+@in_every_form
+def test_a_module_may_store_a_number_or_a_variable_that_every_call_sets_anew(form):
     def note(net):
         net.penalty = nnx.Variable(net.online.bias[...].sum())
         return {"penalty": net.penalty[...]}
 
-    check(Net(), note)
-    check(Net(), lambda net: setattr(net, "calls", 2))
+    check(form, Net(), note)
+    check(form, Net(), lambda net: setattr(net, "calls", 2))
 
 
-def test_variables_of_another_type_are_trained_if_the_model_has_no_param():
-    check({"w": nnx.Variable(jnp.ones(2))}, lambda m: None)
+@in_every_form
+def test_variables_of_another_type_are_trained_if_the_model_has_no_param(form):
+    check(form, {"w": nnx.Variable(jnp.ones(2))}, lambda m: None)
 
 
-def test_a_weight_that_looks_like_a_sown_value_is_rejected_if_the_loss_reads_it():
+@in_every_form
+def test_a_weight_that_looks_like_a_sown_value_is_rejected_if_the_loss_reads_it(form):
     model = {"params": ONES, "losses": {"w": (ONES,)}}
-    check(model, lambda m: None)
-    trainer = trainer_of(lambda m, x: (m["params"] * m["losses"]["w"][0]).sum())
+    check(form, model, lambda m: None)
+    trainer = trainer_of(form, lambda m, x: (m["params"] * m["losses"]["w"][0]).sum())
     with pytest.raises(jd.Refused, match="'losses/w/0' is not trained"):
         trainer.check(trainer.abstract_state(model), X)
 
 
 @pytest.mark.parametrize("wrap", [lambda loss: loss, jax.jit], ids=["plain", "jitted"])
-def test_constants_of_linen_stay_as_they_are_once_they_are_frozen_as_the_error_advises(wrap):
+@in_every_form
+def test_constants_of_linen_stay_as_they_are_once_they_are_frozen_as_the_error_advises(form, wrap):
     @wrap
     def loss(variables, x):
         return Codebook().apply(variables) or variables["codes"]["table"] @ variables["params"]["w"]
 
     model = {"params": {"w": ONES}, "codes": {"table": ONES}}
-    trainer = trainer_of(loss)
+    trainer = trainer_of(form, loss)
     with pytest.raises(jd.Refused, match="frozen='codes'.* allow='model_state'"):
         trainer.step(trainer.init(model), X)
-    trainer = trainer_of(loss, frozen="codes")
+    trainer = trainer_of(form, loss, frozen="codes")
     trained = trainer.readout(trainer.step(trainer.init(model), X)[0])
     np.testing.assert_array_equal(trained["codes"]["table"], ONES)
 
 
-def test_a_metric_of_one_weight_may_have_its_name():
-    check({"mix": ONES}, lambda m: {"mix": nn.softmax(m["mix"])})
+@in_every_form
+def test_a_metric_of_one_weight_may_have_its_name(form):
+    check(form, {"mix": ONES}, lambda m: {"mix": nn.softmax(m["mix"])})
     with pytest.raises(jd.Refused, match="returns a value for 'target'"):
-        check({"w": ONES, "target": 2 * ONES}, lambda m: {"target": (m["target"] + m["w"]) / 2})
+        check(
+            form, {"w": ONES, "target": 2 * ONES}, lambda m: {"target": (m["target"] + m["w"]) / 2}
+        )
 
 
-def test_a_linen_collection_of_adapters_or_under_params_is_trained():
+@in_every_form
+def test_a_linen_collection_of_adapters_or_under_params_is_trained(form):
     dropout = nn.Dropout(0.0, deterministic=True)
-    check({"params": {"w": ONES}, "lora": {"a": 2 * ONES}}, lambda m: dropout.apply(m, None))
+    check(form, {"params": {"w": ONES}, "lora": {"a": 2 * ONES}}, lambda m: dropout.apply(m, None))
     check(
+        form,
         {"params": {"codes": {"table": ONES}}},
         lambda m: Codebook().apply({"codes": m["params"]["codes"]}),
     )
 
 
-def test_an_unsigned_counter_may_add_a_signed_count():
+@in_every_form
+def test_an_unsigned_counter_may_add_a_signed_count(form):
     def count(model):
         return {"seen": model["seen"] + (model["w"] > 0).sum()}
 
-    check({"w": ONES, "seen": np.uint32(0)}, count, mutable="seen")
+    check(form, {"w": ONES, "seen": np.uint32(0)}, count, mutable="seen")
 
 
-def test_modes_sown_values_and_updates_of_mutable_weights_pass():
+@in_every_form
+def test_modes_sown_values_and_updates_of_mutable_weights_pass(form):
     def change(net):
         net.eval()
         net.seen = nnx.Intermediate(jnp.ones(2))
         copy_to_target(net)
 
-    check(Net(), change, mutable="target")
+    check(form, Net(), change, mutable="target")
 
 
 @pytest.mark.medium
-def test_statistics_in_the_state_of_a_module_are_updated_as_by_the_module():
+@in_every_form
+def test_statistics_in_the_state_of_a_module_are_updated_as_by_the_module(form):
     graph, state = nnx.split(nnx.BatchNorm(2, momentum=0.5, rngs=nnx.Rngs(0)))
-    trainer = trainer_of(lambda state, x, key: (nnx.merge(graph, state)(x).sum(), {}))
+    trainer = trainer_of(form, lambda state, x, key: (nnx.merge(graph, state)(x).sum(), {}))
     trained = trainer.readout(trainer.step(trainer.init(state), X)[0])
     np.testing.assert_allclose(trained["mean"][...], X.mean((0, 1)) / 2, atol=1e-6)

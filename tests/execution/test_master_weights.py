@@ -7,6 +7,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from support.call_forms import in_every_form, in_every_form_with_workers
 from trajectories import batch, mesh_of, problem
 
 import jaxdist as jd
@@ -35,9 +36,10 @@ def train(trainer, state, steps=64):
     "dtype", [jnp.bfloat16, pytest.param(jnp.float16, marks=pytest.mark.medium)]
 )
 @pytest.mark.parametrize("master_weights", [True, False])
-def test_small_updates_add_up_unless_master_weights_are_off(dtype, master_weights):
+@in_every_form
+def test_small_updates_add_up_unless_master_weights_are_off(form, dtype, master_weights):
     algorithm = jd.all_reduce(optax.sgd(RATE / 2))
-    trainer = jd.execute(algorithm, slope, workers=2, accumulate=2, master_weights=master_weights)
+    trainer = form.execute(algorithm, slope, workers=2, accumulate=2, master_weights=master_weights)
     model = trainer.readout(train(trainer, trainer.init(make_params(dtype))))
     assert model["half"].dtype == dtype
     assert model["half"].tolist() == [1 - 32 * RATE * master_weights] * 3
@@ -45,12 +47,13 @@ def test_small_updates_add_up_unless_master_weights_are_off(dtype, master_weight
 
 @pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"frozen": "bias"}, {"personal": "bias"}], ids=str)
-def test_a_module_keeps_its_dtype_in_the_loss_and_in_every_model(options):
+@in_every_form_with_workers
+def test_a_module_keeps_its_dtype_in_the_loss_and_in_every_model(form, options):
     def loss_fn(model, x):
         assert model.kernel.dtype == model.bias.dtype == jnp.bfloat16
         return model(x).mean()
 
-    trainer = jd.execute(
+    trainer = form.execute(
         jd.diloco(optax.sgd(RATE), optax.sgd(1.0), period=3), loss_fn, workers=2, **options
     )
     model = nnx.Linear(
@@ -62,9 +65,10 @@ def test_a_module_keeps_its_dtype_in_the_loss_and_in_every_model(options):
 
 
 @pytest.mark.medium
-def test_a_resize_keeps_what_the_readout_rounds_away():
+@in_every_form_with_workers
+def test_a_resize_keeps_what_the_readout_rounds_away(form):
     four, two = (
-        jd.execute(jd.local_sgd(optax.sgd(RATE), period=1), slope, workers=n) for n in (4, 2)
+        form.execute(jd.local_sgd(optax.sgd(RATE), period=1), slope, workers=n) for n in (4, 2)
     )
     state, _ = jd.resize(train(four, four.init(make_params()), steps=1), four, two)
     assert two.gradient_at(state)["half"].tolist() == [[1 - RATE] * 3] * 2
@@ -72,11 +76,12 @@ def test_a_resize_keeps_what_the_readout_rounds_away():
 
 
 @pytest.mark.medium
-def test_master_weights_are_sharded_and_sent_like_float32_weights():
+@in_every_form_with_workers
+def test_master_weights_are_sharded_and_sent_like_float32_weights(form):
     def start(dtype):
         mesh = jd.make_mesh((2, 4), ("worker", "fsdp"))
         algorithm = jd.gossip(optax.adam(0.1), jd.topology.ring(2))
-        trainer = jd.execute(algorithm, lambda w, x: w.sum().astype(float), workers=2, mesh=mesh)
+        trainer = form.execute(algorithm, lambda w, x: w.sum().astype(float), workers=2, mesh=mesh)
         state, _ = trainer.step(trainer.init(jnp.ones((64, 8), dtype)), ONES[:2])
         return [(x.dtype, x.sharding) for x in jax.tree.leaves(state)], trainer.bytes_sent(state)
 
@@ -85,12 +90,13 @@ def test_master_weights_are_sharded_and_sent_like_float32_weights():
 
 @pytest.mark.medium
 @cases.by_default(cases.FIRST_OF_FAMILIES[:2], cases.FIRST)
-def test_a_checkpoint_without_master_weights_resumes_with_them(name, label, tmp_path):
+@in_every_form_with_workers
+def test_a_checkpoint_without_master_weights_resumes_with_them(form, name, label, tmp_path):
     case, data = cases.case(name, label), problem(8)
     start = cases.start(5, jnp.bfloat16, parts=case.parts)
 
     def make_trainer(master_weights):
-        return jd.execute(
+        return form.execute(
             case.make(8), cases.loss, workers=8, mesh=mesh_of(1), master_weights=master_weights
         )
 

@@ -6,6 +6,7 @@ import numpy as np
 import optax
 import pytest
 from cases import sample
+from support.call_forms import SIMULATED, in_every_form_with_workers
 
 import jaxdist as jd
 from jaxdist.algorithms.base import MeanUpdate
@@ -37,9 +38,9 @@ def batches(steps, workers=8):
     return (draw * np.linspace(0.2, 1.5, workers)[:, None, None]).astype(np.float32)
 
 
-def trainer(algorithm, devices, **how):
+def trainer(form, algorithm, devices, **how):
     mesh = default_mesh(8, jax.devices()[:devices])
-    return jd.execute(algorithm, loss, workers=8, mesh=mesh, **how)
+    return form.execute(algorithm, loss, workers=8, mesh=mesh, **how)
 
 
 def end(made, count=5):
@@ -62,19 +63,23 @@ SHARED = [(parts, d, method) for parts in (1, 2) for d in (1, 2, 8) for method i
     ("accumulate", "devices", "method"),
     sample(SHARED, [(2, 2, "all_reduce")]),
 )
-def test_one_shared_gradient_gives_the_step_of_per_worker_gradients(method, devices, accumulate):
+@in_every_form_with_workers
+def test_one_shared_gradient_gives_the_step_of_per_worker_gradients(
+    form, method, devices, accumulate
+):
     algorithm = BY_MEAN[method]()
     assert isinstance(algorithm.update, MeanUpdate)
-    together = end(trainer(algorithm, devices, accumulate=accumulate, metrics="workers"))
-    alone = end(trainer(each_its_own(algorithm), 8, accumulate=accumulate, metrics="workers"))
+    together = end(trainer(form, algorithm, devices, accumulate=accumulate, metrics="workers"))
+    alone = end(trainer(form, each_its_own(algorithm), 8, accumulate=accumulate, metrics="workers"))
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-4), together, alone)
     losses = together[1]["workers"]["loss"]
     assert len({*losses.tolist()}) == 8, "each worker's own loss is reported"
 
 
 @pytest.mark.parametrize("method", sample([*BY_MEAN, *GOSSIP], ["all_reduce", "gossip"]))
-def test_gradients_of_all_workers_are_in_memory_only_where_they_are_needed(method):
-    made = trainer((BY_MEAN | GOSSIP)[method](), 1)
+@in_every_form_with_workers
+def test_gradients_of_all_workers_are_in_memory_only_where_they_are_needed(form, method):
+    made = trainer(form, (BY_MEAN | GOSSIP)[method](), 1)
     text = made.lower(params(), batches(1)[0]).as_text()
     of_each = f"tensor<8x{ROWS}x{COLUMNS}xf32>"
     assert (of_each in text) == (method in GOSSIP)
@@ -83,8 +88,9 @@ def test_gradients_of_all_workers_are_in_memory_only_where_they_are_needed(metho
 @pytest.mark.medium
 @pytest.mark.parametrize("method", sample(BY_MEAN, ["delayed"]))
 @pytest.mark.parametrize("devices", sample([1, 4, 8], [4]))
-def test_the_norm_of_a_method_that_steps_along_the_mean_is_that_of_the_mean(method, devices):
-    made = trainer(BY_MEAN[method](), devices, gradient_norm=True)
+@in_every_form_with_workers
+def test_the_norm_of_a_method_that_steps_along_the_mean_is_that_of_the_mean(form, method, devices):
+    made = trainer(form, BY_MEAN[method](), devices, gradient_norm=True)
     state = made.init(params())
     point = made.gradient_at(state)
     keys = [jax.random.fold_in(jax.random.fold_in(keys_of.key(0), 0), i) for i in range(8)]
@@ -102,8 +108,9 @@ def test_the_norm_of_a_method_that_steps_along_the_mean_is_that_of_the_mean(meth
 
 @pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 4, 8], [4]))
-def test_the_norm_of_any_other_method_is_that_of_each_worker(devices):
-    made = trainer(GOSSIP["gossip"](), devices, gradient_norm=True, metrics="workers")
+@in_every_form_with_workers
+def test_the_norm_of_any_other_method_is_that_of_each_worker(form, devices):
+    made = trainer(form, GOSSIP["gossip"](), devices, gradient_norm=True, metrics="workers")
     batch, expected = batches(1)[0], []
     for i in range(8):
         key = jax.random.fold_in(jax.random.fold_in(keys_of.key(0), 0), i)
@@ -143,7 +150,7 @@ def test_large_numbers_are_finite():
 def test_a_mean_of_gradients_at_unlike_points_is_rejected():
     gossip = GOSSIP["gossip"]()
     wrong = gossip._replace(update=MeanUpdate(gossip.update))
-    made = trainer(wrong, 1)
+    made = trainer(SIMULATED, wrong, 1)
     state = made.init(params())
     with pytest.raises(jd.Refused, match="the same parameters for all workers"):
         made.step(state, batches(1)[0])
@@ -153,7 +160,7 @@ def test_the_error_names_the_unlike_points_where_the_parameters_are_shared():
     def shifted(state):
         return jax.tree.map(lambda x: x + jd.worker.index().astype(x.dtype), state.shared.params)
 
-    made = trainer(jd.all_reduce(optax.sgd(0.1))._replace(gradient_at=shifted), 1)
+    made = trainer(SIMULATED, jd.all_reduce(optax.sgd(0.1))._replace(gradient_at=shifted), 1)
     state = made.init(params())
     with pytest.raises(jd.Refused, match="the same parameters for all workers"):
         made.step(state, batches(1)[0])

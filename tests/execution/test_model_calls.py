@@ -9,6 +9,7 @@ from flax import linen as nn
 from flax import nnx
 from jax.sharding import AxisType
 from jax.sharding import PartitionSpec as P
+from support.call_forms import in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
 from jaxdist.execution.sharding.state_sharding import default_mesh
@@ -30,9 +31,10 @@ def with_key():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"average_mutable": True}])
-def test_each_worker_carries_a_key_of_its_own(options):
+@in_every_form_with_workers
+def test_each_worker_carries_a_key_of_its_own(form, options):
     mesh = default_mesh(W, jax.devices()[:1])
-    trainer = jd.execute(
+    trainer = form.execute(
         SGD, noisy, workers=W, mesh=mesh, mutable="env/key", metrics="workers", **options
     )
     state = trainer.init(with_key())
@@ -47,15 +49,17 @@ def test_each_worker_carries_a_key_of_its_own(options):
 
 
 @pytest.mark.medium
-def test_a_checkpoint_from_before_keys_advanced_opens(tmp_path):
-    state = jd.execute(SGD, noisy, workers=W, mutable="env").init(with_key())
+@in_every_form_with_workers
+def test_a_checkpoint_from_before_keys_advanced_opens(form, tmp_path):
+    state = form.execute(SGD, noisy, workers=W, mutable="env").init(with_key())
     jd.checkpoint.save(tmp_path, 0, state._replace(local=state.local._replace(key_changes={})))
     changes = jd.checkpoint.restore(tmp_path, state).state.local.key_changes
     assert changes["env/key"].tolist() == [[0, 0]] * W
 
 
 @pytest.mark.medium
-def test_weights_of_a_module_that_are_mutable_are_updated_in_place():
+@in_every_form
+def test_weights_of_a_module_that_are_mutable_are_updated_in_place(form):
     class Pair(nnx.Module):
         def __init__(self):
             self.student, self.teacher = nnx.Param(jnp.ones(())), nnx.Param(jnp.zeros(()))
@@ -64,20 +68,21 @@ def test_weights_of_a_module_that_are_mutable_are_updated_in_place():
         pair.teacher[...] = (pair.teacher[...] + pair.student[...]) / 2
         return pair.student[...], {"teacher": jnp.ones(())}
 
-    trainer = jd.execute(SGD, loss, workers=W, mutable="teacher")
+    trainer = form.execute(SGD, loss, workers=W, mutable="teacher")
     state, metrics = trainer.steps(trainer.init(Pair()), np.stack([X, X]))
     np.testing.assert_allclose(trainer.readout(state).teacher[...], (0.5 + 0.9) / 2, rtol=1e-6)
     assert metrics["teacher"].tolist() == [1, 1]
 
 
 @pytest.mark.parametrize("optimizer", ["custom_vjp", "custom_jvp"])
-def test_a_collective_in_a_custom_derivative_is_rejected(optimizer):
+@in_every_form
+def test_a_collective_in_a_custom_derivative_is_rejected(form, optimizer):
     same = getattr(jax, optimizer)(lambda x: x)
     if optimizer == "custom_vjp":
         same.defvjp(lambda x: (x, None), lambda _, g: (jax.lax.psum(g, "worker"),))
     else:
         same.defjvp(lambda x, t: (x[0], jax.lax.psum(t[0], "worker")))
-    trainer = jd.execute(SGD, lambda w, batch, key: (same(w).sum(), {}), workers=W)
+    trainer = form.execute(SGD, lambda w, batch, key: (same(w).sum(), {}), workers=W)
     with pytest.raises(jd.Refused, match=r"a custom derivative in .* communicates .* global batch"):
         trainer.check(trainer.abstract_state(jnp.ones(2)), X)
 
@@ -100,7 +105,8 @@ def test_one_worker_over_all_devices_has_the_loss_of_the_whole_batch(standard_pr
 
 @pytest.mark.medium
 @pytest.mark.parametrize("spread", [1, 2])
-def test_logical_axes_follow_their_rules_as_far_as_the_mesh_has_the_axes(spread):
+@in_every_form
+def test_logical_axes_follow_their_rules_as_far_as_the_mesh_has_the_axes(form, spread):
     class Model(nn.Module):
         @nn.compact
         def __call__(self, x):
@@ -115,7 +121,7 @@ def test_logical_axes_follow_their_rules_as_far_as_the_mesh_has_the_axes(spread)
     (gradient,) = jax.tree.leaves(jax.grad(lambda p: loss(p, X.reshape(8, 8), None)[0])(params))
     mesh = jax.make_mesh((W, 2), ("worker", "fsdp")) if spread == 2 else None
     with nn.logical_axis_rules((("embed", "fsdp"), ("mlp", "tensor"), ("batch", "data"))):
-        trainer = jd.execute(SGD, loss, workers=W, mesh=mesh)
+        trainer = form.execute(SGD, loss, workers=W, mesh=mesh)
         with pytest.warns(
             UserWarning, match=r"name the axes \[.*'tensor'\].* replicated along them"
         ):
@@ -222,13 +228,14 @@ def test_an_explicit_axis_that_the_mesh_lacks_is_rejected_with_a_suggested_fix()
 
 
 @pytest.mark.medium
-def test_privacy_rejects_statistics_of_the_examples_but_not_dropout(standard_promotion):
+@in_every_form_with_workers
+def test_privacy_rejects_statistics_of_the_examples_but_not_dropout(form, standard_promotion):
     def check(layer):
         model = nnx.Sequential(nnx.Linear(8, 8, rngs=nnx.Rngs(0)), layer)
         client = jd.privacy.clipped(optax.sgd(0.5), norm=0.5)
         noise = jd.privacy.gaussian_noise(norm=0.5, multiplier=1.0, clients=W, seed=0)
         private = jd.federated(client, optax.chain(noise, optax.sgd(1.0)), local_steps=2)
-        trainer = jd.execute(private, lambda model, x, key: (model(x).sum(), {}), workers=W)
+        trainer = form.execute(private, lambda model, x, key: (model(x).sum(), {}), workers=W)
         trainer.check(trainer.abstract_state(model), X)
 
     check(nnx.Dropout(0.5, rngs=nnx.Rngs(0)))
@@ -239,7 +246,8 @@ def test_privacy_rejects_statistics_of_the_examples_but_not_dropout(standard_pro
 
 @pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"accumulate": 2, "average_mutable": True}])
-def test_constants_of_a_module_keep_their_bits(options):
+@in_every_form_with_workers
+def test_constants_of_a_module_keep_their_bits(form, options):
     table = np.float32([np.finfo(np.float32).min, -np.inf, 0.1, 0.7, 1 / 3])
 
     class Masked(nnx.Module):
@@ -252,7 +260,7 @@ def test_constants_of_a_module_keep_their_bits(options):
         return model.w[...], {}
 
     x = np.float32([[1, 1], [2, 2], [6, 6]])
-    trainer = jd.execute(SGD, loss, workers=3, **options)
+    trainer = form.execute(SGD, loss, workers=3, **options)
     model = trainer.readout(trainer.step(trainer.init(Masked()), x)[0])
     np.testing.assert_array_equal([model.plain, model.variable[...]], [table, table])
     assert model.sum == 3
@@ -272,12 +280,13 @@ def test_the_readout_moves_to_an_explicit_mesh_without_the_axis_of_workers():
 
 
 @pytest.mark.medium
-def test_quantized_weights_go_through_a_checkpoint(tmp_path):
+@in_every_form
+def test_quantized_weights_go_through_a_checkpoint(form, tmp_path):
     numbers = np.arange(4)
     frozen = {
         name: numbers.astype(getattr(jnp, name)) for name in ("uint2", "uint4", "float8_e4m3")
     }
-    trainer = jd.execute(SGD, noisy, workers=W, frozen="base")
+    trainer = form.execute(SGD, noisy, workers=W, frozen="base")
     jd.checkpoint.save(tmp_path, 0, state := trainer.init({"w": jnp.ones(()), "base": frozen}))
     for name, x in jd.checkpoint.restore(tmp_path, state).state.shared.frozen["base"].items():
         assert (str(x.dtype), np.asarray(x).astype(int).tolist()) == (name, [*numbers])
@@ -285,7 +294,10 @@ def test_quantized_weights_go_through_a_checkpoint(tmp_path):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("frozen", [(), ("key", "table")])
-def test_keys_and_tables_of_a_module_are_carried_or_frozen_as_they_are(frozen, standard_promotion):
+@in_every_form_with_workers
+def test_keys_and_tables_of_a_module_are_carried_or_frozen_as_they_are(
+    form, frozen, standard_promotion
+):
     class Features(nnx.Module):
         def __init__(self):
             self.w, self.key = nnx.Param(jnp.ones(())), nnx.Variable(jax.random.key(4))
@@ -296,7 +308,7 @@ def test_keys_and_tables_of_a_module_are_carried_or_frozen_as_they_are(frozen, s
         return model.w[...], {"drawn": jax.random.uniform(now), "table": model.table}
 
     options = {"frozen": frozen, "compute_dtype": jnp.bfloat16, "metrics": "workers"}
-    trainer = jd.execute(SGD, loss, workers=W, **options)
+    trainer = form.execute(SGD, loss, workers=W, **options)
     metrics = trainer.steps(trainer.init(Features()), np.stack([X, X]))[1]["workers"]
     key = jax.random.key(4)
     key = key if frozen else jax.random.split(jax.random.fold_in(key, 1))[0]

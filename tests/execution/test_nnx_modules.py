@@ -10,6 +10,7 @@ import pytest
 from cases import one_in
 from flax import nnx
 from jax.sharding import AxisType, PartitionSpec
+from support.call_forms import SIMULATED, in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
 from jaxdist.execution.sharding.state_sharding import default_mesh
@@ -43,9 +44,9 @@ def loss(model, batch, key):
     return jnp.mean((model(batch) - 1) ** 2), {}
 
 
-def trained(model, method="all_reduce", *, devices=1, batches=X, **options):
+def trained(form, model, method="all_reduce", *, devices=1, batches=X, **options):
     mesh = default_mesh(W, jax.devices()[:devices])
-    trainer = jd.execute(METHODS[method], loss, workers=W, mesh=mesh, **options)
+    trainer = form.execute(METHODS[method], loss, workers=W, mesh=mesh, **options)
     state = trainer.init(model)
     for batch in batches:
         state, _ = trainer.step(state, batch)
@@ -59,7 +60,8 @@ def arrays(model):
 
 
 @pytest.mark.parametrize("devices", [1, 4])
-def test_a_module_trains_as_a_plain_loop(devices):
+@in_every_form_with_workers
+def test_a_module_trains_as_a_plain_loop(form, devices):
     models = [Net(nnx.Rngs(0)) for _ in range(W)]
     for batch in X:
         grads = [
@@ -70,7 +72,7 @@ def test_a_module_trains_as_a_plain_loop(devices):
         for model in models:
             moved = jax.tree.map(lambda p, g: p - 0.1 * g, nnx.state(model, nnx.Param), mean)
             nnx.update(model, moved)
-    trainer, state = trained(Net(nnx.Rngs(0)), devices=devices)
+    trainer, state = trained(form, Net(nnx.Rngs(0)), devices=devices)
     result, expected = arrays(trainer.readout(state)), [*map(arrays, models)]
     assert len(result) == 9  # 6 parameters, 2 statistics, 1 count
     for name, x in result.items():
@@ -80,8 +82,11 @@ def test_a_module_trains_as_a_plain_loop(devices):
 
 @pytest.mark.parametrize("method", one_in(3, METHODS))
 @pytest.mark.parametrize("options", [{}, {"accumulate": 2}, {"average_mutable": True}])
-def test_every_method_trains_a_module_on_any_layout(method, options):
-    runs = [trained(Net(nnx.Rngs(0), dropout=0.5), method, devices=d, **options) for d in (1, 4)]
+@in_every_form_with_workers
+def test_every_method_trains_a_module_on_any_layout(form, method, options):
+    runs = [
+        trained(form, Net(nnx.Rngs(0), dropout=0.5), method, devices=d, **options) for d in (1, 4)
+    ]
     first, second = (arrays(trainer.readout(state)) for trainer, state in runs)
     assert first.keys() == second.keys()
     for name, x in first.items():
@@ -90,7 +95,8 @@ def test_every_method_trains_a_module_on_any_layout(method, options):
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_each_worker_step_and_microbatch_draws_its_own_mask(accumulate):
+@in_every_form_with_workers
+def test_each_worker_step_and_microbatch_draws_its_own_mask(form, accumulate):
     class Mask(nnx.Module):
         def __init__(self):
             self.scale, self.dropout = nnx.Param(jnp.ones(())), nnx.Dropout(0.5, rngs=nnx.Rngs(0))
@@ -100,7 +106,7 @@ def test_each_worker_step_and_microbatch_draws_its_own_mask(accumulate):
             jnp.sign(model.dropout(jnp.ones(20))) * 2.0 ** np.arange(20)
         ) * model.scale, {}
 
-    trainer = jd.execute(
+    trainer = form.execute(
         jd.all_reduce(optax.sgd(0.0)),
         number_of_mask,
         workers=W,
@@ -114,25 +120,28 @@ def test_each_worker_step_and_microbatch_draws_its_own_mask(accumulate):
         assert (losses % 1).any()
 
 
-def test_a_shared_variable_stays_one():
-    trainer, state = trained(Net(nnx.Rngs(0), shared=True))
+@in_every_form
+def test_a_shared_variable_stays_one(form):
+    trainer, state = trained(form, Net(nnx.Rngs(0), shared=True))
     model = trainer.readout(state)
     assert model.decoder.kernel is model.encoder.kernel
 
 
-def test_frozen_parts_have_the_names_of_their_attributes():
+@in_every_form
+def test_frozen_parts_have_the_names_of_their_attributes(form):
     start = Net(nnx.Rngs(0))
-    trainer, state = trained(start, frozen=["encoder", "decoder/bias"])
+    trainer, state = trained(form, start, frozen=["encoder", "decoder/bias"])
     model = trainer.readout(state)
     np.testing.assert_array_equal(model.encoder.kernel[...], start.encoder.kernel[...])
     np.testing.assert_array_equal(model.decoder.bias[...], start.decoder.bias[...])
     assert (model.decoder.kernel[...] != start.decoder.kernel[...]).all()
     with pytest.raises(jd.Refused, match=r"no such key; expected one of \['decoder'"):
-        trained(start, frozen=["encodr"])
+        trained(form, start, frozen=["encodr"])
 
 
-def test_a_metric_sees_a_module_without_dropout_and_with_running_statistics():
-    trainer, state = trained(Net(nnx.Rngs(0), dropout=0.5))
+@in_every_form
+def test_a_metric_sees_a_module_without_dropout_and_with_running_statistics(form):
+    trainer, state = trained(form, Net(nnx.Rngs(0), dropout=0.5))
     model = trainer.readout(state)
     assert not model.dropout.deterministic
     result = trainer.evaluate(state, lambda model, x: model(x), X[0, 0])
@@ -143,7 +152,7 @@ def test_a_metric_sees_a_module_without_dropout_and_with_running_statistics():
 @pytest.mark.slow
 @pytest.mark.essential
 def test_module_state_goes_through_a_checkpoint(tmp_path):
-    trainer, state = trained(Net(nnx.Rngs(0), dropout=0.5), "gossip", batches=X[:3])
+    trainer, state = trained(SIMULATED, Net(nnx.Rngs(0), dropout=0.5), "gossip", batches=X[:3])
     jd.checkpoint.save(tmp_path, 3, state)
     restored = jd.checkpoint.restore(
         tmp_path, trainer.abstract_state(Net(nnx.Rngs(0), dropout=0.5))
@@ -200,7 +209,8 @@ def test_a_run_that_is_stopped_ends_with_the_same_module(tmp_path):
 
 
 @pytest.mark.parametrize("how", ["where the mesh is set", "by the trainer"])
-def test_annotations_shard_a_module(how):
+@in_every_form
+def test_annotations_shard_a_module(form, how):
     class Split(nnx.Module):
         def __init__(self):
             ones = nnx.with_partitioning(nnx.initializers.ones, (None, "fsdp"))
@@ -211,7 +221,7 @@ def test_annotations_shard_a_module(how):
             return self.norm(self.layer(x))
 
     mesh = jax.make_mesh((W, 2), ("worker", "fsdp"), axis_types=(AxisType.Auto,) * 2)
-    trainer = jd.execute(METHODS["all_reduce"], loss, workers=W, mesh=mesh)
+    trainer = form.execute(METHODS["all_reduce"], loss, workers=W, mesh=mesh)
     if how == "by the trainer":
         state = trainer.init(Split)
     else:
@@ -222,7 +232,8 @@ def test_annotations_shard_a_module(how):
     assert jax.tree.leaves(kernel)[0].sharding.spec == PartitionSpec(None, "fsdp")
 
 
-def test_a_loss_that_draws_without_its_key_is_rejected():
+@in_every_form
+def test_a_loss_that_draws_without_its_key_is_rejected(form):
     """As the usual cure for a module that was split by hand: one mask for ever."""
     net = Net(nnx.Rngs(0), dropout=0.5)
     net.norm.use_running_average = True
@@ -231,7 +242,7 @@ def test_a_loss_that_draws_without_its_key_is_rejected():
     def by_hand(params, x, key):
         return loss(nnx.merge(graph, params, others, copy=True), x, key)
 
-    trainer = jd.execute(METHODS["all_reduce"], by_hand, workers=W)
+    trainer = form.execute(METHODS["all_reduce"], by_hand, workers=W)
     with pytest.raises(
         jd.Refused, match=re.escape("by_hand draws random numbers for its examples")
     ):

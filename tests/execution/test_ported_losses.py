@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from support.call_forms import in_every_form, in_every_form_with_workers
 from trajectories import mesh_of
 
 import jaxdist as jd
@@ -44,7 +45,8 @@ def test_tables_and_frozen_statistics_stay_exact_in_mixed_precision():
     assert seen[-1] == {"params": {"w": 2, "norm": 4, "bias": 2}, "batch_stats": 4, "alphas": 4}
 
 
-def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dtype():
+@in_every_form_with_workers
+def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dtype(form):
     alphas = np.cumprod(1 - np.linspace(1e-4, 0.02, 1000, dtype=np.float32))
 
     def noise(alphas, t):
@@ -55,7 +57,7 @@ def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dty
             scaled = jax.lax.mul(model["w"], noise(model["alphas"], t))  # It needs equal dtypes.
             return jax.nn.relu(scaled).sum(), {}
 
-        trainer = jd.execute(SGD, loss, workers=2, frozen="alphas", compute_dtype=jnp.bfloat16)
+        trainer = form.execute(SGD, loss, workers=2, frozen="alphas", compute_dtype=jnp.bfloat16)
         state = trainer.init({"w": jnp.ones(2), "alphas": alphas})
         return 1 - trainer.readout(trainer.step(state, np.int32([[0, 9]] * 2))[0])["w"]
 
@@ -65,7 +67,8 @@ def test_what_is_computed_from_a_table_is_rounded_last_and_keeps_the_compute_dty
 
 @pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"mesh": mesh_of(1)}, {"compute_dtype": jnp.bfloat16}])
-def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
+@in_every_form_with_workers
+def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(form, options):
     def draw(rng, _):
         later, now = jax.random.split(rng)
         return later, jax.random.normal(now)
@@ -76,7 +79,7 @@ def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
         return model["w"] * noise[0], {"rng": later, "counts": model["counts"] + 1, "words": words}
 
     start = jax.random.PRNGKey(3)
-    trainer = jd.execute(
+    trainer = form.execute(
         SGD, loss, workers=2, mutable=["rng", "counts"], metrics="workers", **options
     )
     state = trainer.init({"w": 1.0, "rng": start, "counts": np.uint32([0, 3])})
@@ -89,13 +92,14 @@ def test_each_worker_continues_its_own_chain_from_a_carried_legacy_key(options):
 
 
 @pytest.mark.parametrize("read", [jnp.sum, jax.jit(jnp.sum)], ids=["directly", "under jit"])
-def test_a_carried_legacy_key_that_is_also_read_as_numbers_keeps_its_bits(read):
+@in_every_form_with_workers
+def test_a_carried_legacy_key_that_is_also_read_as_numbers_keeps_its_bits(form, read):
     def loss(model, x, key):
         later, now = jax.random.split(model["rng"])
         total = jnp.float32(read(model["rng"]))
         return model["w"] * jax.random.normal(now), {"rng": later, "total": total}
 
-    trainer = jd.execute(SGD, loss, workers=2, mutable="rng", metrics="workers")
+    trainer = form.execute(SGD, loss, workers=2, mutable="rng", metrics="workers")
     _, metrics = trainer.step(trainer.init({"w": 1.0, "rng": jax.random.PRNGKey(3)}), X)
     np.testing.assert_array_equal(metrics["workers"]["total"], [3, 3])
 
@@ -122,7 +126,8 @@ def test_the_default_adjoint_of_diffrax_gives_the_gradient_of_plain_jax(devices)
     np.testing.assert_allclose(trained, 1 - gradient, atol=1e-6)
 
 
-def test_tables_of_any_shape_and_lookups_by_a_product_are_rounded_last():
+@in_every_form
+def test_tables_of_any_shape_and_lookups_by_a_product_are_rounded_last(form):
     alphas = np.cumprod(1 - np.linspace(1e-4, 0.02, 100, dtype=np.float32))
     tables = [alphas[:, None, None, None], np.stack([alphas] * 2, 1), alphas, alphas[0]]
 
@@ -131,12 +136,13 @@ def test_tables_of_any_shape_and_lookups_by_a_product_are_rounded_last():
         rows = images[t], pairs[0], jax.nn.one_hot(t, 100, dtype=vector.dtype) @ vector, scalar
         return model["w"], {"noise": [jnp.sqrt(1 - x).max() for x in rows]}
 
-    trainer = jd.execute(SGD, loss, workers=1, frozen="tables", compute_dtype=jnp.bfloat16)
+    trainer = form.execute(SGD, loss, workers=1, frozen="tables", compute_dtype=jnp.bfloat16)
     _, metrics = trainer.step(trainer.init({"w": 1.0, "tables": tables}), np.int32([[0]]))
     np.testing.assert_allclose(np.float32(metrics["noise"]), 0.01, rtol=2**-8)
 
 
-def test_a_teacher_computes_in_the_compute_dtype_and_is_stored_exactly():
+@in_every_form
+def test_a_teacher_computes_in_the_compute_dtype_and_is_stored_exactly(form):
     def loss(model, x, key):
         assert (model["teacher"].dtype, model["center"].dtype) == (jnp.bfloat16, jnp.float32)
         return 0 * model["w"], {"teacher": jnp.copy(model["teacher"])}
@@ -146,17 +152,18 @@ def test_a_teacher_computes_in_the_compute_dtype_and_is_stored_exactly():
         return {**model, "teacher": teacher, "center": model["center"] / 2}
 
     options = {"mutable": ["teacher", "center"], "compute_dtype": jnp.bfloat16}
-    trainer = jd.execute(SGD, loss, workers=2, after_update=follow, **options)
+    trainer = form.execute(SGD, loss, workers=2, after_update=follow, **options)
     state = trainer.init({"w": 2.0, "teacher": 1.0, "center": 1.0})
     model = trainer.readout(trainer.steps(state, np.stack([X] * 3))[0])
     assert float(model["teacher"]) == pytest.approx(2 - 0.999**3)
 
 
-def test_a_step_number_with_a_default_is_rejected_and_a_step_size_is_not():
+@in_every_form
+def test_a_step_number_with_a_default_is_rejected_and_a_step_size_is_not(form):
     with pytest.raises(jd.Refused, match="step=0, which would keep this value"):
-        jd.execute(SGD, lambda w, x, key, step=0: (w, {}), workers=2)
-    jd.execute(SGD, lambda w, x, key, step=0.1: (w, {}), workers=2)
-    jd.execute(SGD, partial(lambda w, x, key, step=0: (w, {}), step=0), workers=2)
+        form.execute(SGD, lambda w, x, key, step=0: (w, {}), workers=2)
+    form.execute(SGD, lambda w, x, key, step=0.1: (w, {}), workers=2)
+    form.execute(SGD, partial(lambda w, x, key, step=0: (w, {}), step=0), workers=2)
 
 
 @pytest.mark.medium
@@ -171,11 +178,12 @@ def test_each_microbatch_is_split_over_all_devices_of_a_worker():
 
 
 @pytest.mark.medium
-def test_a_pure_callback_gets_whole_arrays_in_a_worker_with_several_devices():
+@in_every_form_with_workers
+def test_a_pure_callback_gets_whole_arrays_in_a_worker_with_several_devices(form):
     def loss(w, x, key):
         return w * jax.pure_callback(np.max, x[0, 0], x), {}
 
     mesh = jax.make_mesh((2, 2), ("worker", "fsdp"))
-    trainer = jd.execute(SGD, loss, workers=2, mesh=mesh, allow="split_batch")
+    trainer = form.execute(SGD, loss, workers=2, mesh=mesh, allow="split_batch")
     _, metrics = trainer.step(trainer.init(1.0), X)
     assert float(metrics["loss"]) == pytest.approx(X.max((1, 2)).mean())

@@ -7,6 +7,7 @@ import optax
 import pytest
 from flax import nnx
 from flax.training.train_state import TrainState
+from support.call_forms import in_every_form
 
 import jaxdist as jd
 
@@ -102,15 +103,16 @@ def test_a_batch_that_cannot_be_sharded_gets_the_cause(batch, message):
         jd.data.shard_batch(batch, 4)
 
 
-def test_the_bundles_of_flax_get_the_line_to_write():
+@in_every_form
+def test_the_bundles_of_flax_get_the_line_to_write(form):
     train_state = TrainState.create(apply_fn=None, params={"w": WEIGHTS}, tx=SGD)
     optimizer = nnx.Optimizer(nnx.Linear(1, 1, rngs=nnx.Rngs(0)), SGD, wrt=nnx.Param)
-    trainer = jd.execute(jd.all_reduce(train_state.tx), loss_fn, workers=2)
+    trainer = form.execute(jd.all_reduce(train_state.tx), loss_fn, workers=2)
 
     with pytest.raises(jd.Refused, match=r"pass train_state\.params"):
         trainer.init(train_state)
     with pytest.raises(jd.Refused, match=r"jd\.all_reduce\(train_state\.tx\)"):
-        jd.execute(train_state, loss_fn, workers=2)
+        form.execute(train_state, loss_fn, workers=2)
     for bundle in (train_state, optimizer):
         with pytest.raises(jd.Refused, match=r"^inner is a \w+, .* its attribute tx$"):
             jd.all_reduce(bundle)

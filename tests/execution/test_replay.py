@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from support.call_forms import in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
 
@@ -19,14 +20,15 @@ def log_loss(weight, batch, key):
     return jnp.mean(jnp.log(weight * batch)), {}
 
 
-def start(loss_fn, params=1.0, algorithm=None, **options):
-    trainer = jd.execute(algorithm or jd.all_reduce(SGD), loss_fn, workers=2, **options)
+def start(form, loss_fn, params=1.0, algorithm=None, **options):
+    trainer = form.execute(algorithm or jd.all_reduce(SGD), loss_fn, workers=2, **options)
     return trainer, trainer.init(params)
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_a_replay_has_the_loss_and_the_gradient_of_the_real_step(accumulate):
+@in_every_form_with_workers
+def test_a_replay_has_the_loss_and_the_gradient_of_the_real_step(form, accumulate):
     seen = []
 
     def noisy_loss(weight, batch, key, step):
@@ -36,7 +38,9 @@ def test_a_replay_has_the_loss_and_the_gradient_of_the_real_step(accumulate):
         return jnp.mean(weight * batch) * noise + step.astype(float), {"noise": noise}
 
     algorithm = jd.local_sgd(SGD, period=10)
-    trainer, state = start(noisy_loss, 1.0, algorithm, accumulate=accumulate, metrics="workers")
+    trainer, state = start(
+        form, noisy_loss, 1.0, algorithm, accumulate=accumulate, metrics="workers"
+    )
     state, _ = trainer.step(state, ROWS)
     before = trainer.gradient_at(state)
 
@@ -52,7 +56,8 @@ def test_a_replay_has_the_loss_and_the_gradient_of_the_real_step(accumulate):
     np.testing.assert_allclose(replayed.gradient, (before - trainer.gradient_at(state))[1], 1e-5)
 
 
-def test_print_and_breakpoint_see_numbers_and_no_tracers(capsys, monkeypatch):
+@in_every_form_with_workers
+def test_print_and_breakpoint_see_numbers_and_no_tracers(form, capsys, monkeypatch):
     stops = []
     monkeypatch.setattr(sys, "breakpointhook", stops.append)
 
@@ -61,7 +66,7 @@ def test_print_and_breakpoint_see_numbers_and_no_tracers(capsys, monkeypatch):
         breakpoint(batch)
         return log_loss(weight, batch, key)
 
-    trainer, state = start(loss_fn)
+    trainer, state = start(form, loss_fn)
     trainer.replay(state, ROWS, worker=1)
 
     assert capsys.readouterr().out == "[3. 4.] 3.0\n"
@@ -99,8 +104,9 @@ CAUSES = {
 
 
 @pytest.mark.parametrize(("loss_fn", "row", "cause"), CAUSES.values(), ids=CAUSES)
-def test_debug_nans_names_the_worker_and_the_cause_and_keeps_the_state(loss_fn, row, cause):
-    trainer, state = start(loss_fn)
+@in_every_form_with_workers
+def test_debug_nans_names_the_worker_and_the_cause_and_keeps_the_state(form, loss_fn, row, cause):
+    trainer, state = start(form, loss_fn)
     with jax.debug_nans(True), pytest.raises(FloatingPointError, match=cause) as error:
         trainer.step(state, np.float32([[0.5, 0.5], row]))
     worker = 0 if loss_fn is norm_at_zero else 1
@@ -108,8 +114,22 @@ def test_debug_nans_names_the_worker_and_the_cause_and_keeps_the_state(loss_fn, 
     assert trainer.readout(state) == 1.0
 
 
-def test_debug_nans_finds_the_step_in_a_scan_and_changes_no_sound_result():
-    trainer, state = start(log_loss, 3.0)
+@pytest.mark.parametrize("kind", [jax.sharding.AxisType.Auto, jax.sharding.AxisType.Explicit])
+@in_every_form_with_workers
+def test_a_masked_mean_is_replayed_in_a_worker_with_several_devices(form, kind):
+    def masked_mean(weight, batch, key):
+        mask = (batch > 1).astype(batch.dtype)
+        return (weight * batch * mask).sum() / mask.sum(), {}
+
+    mesh = jax.make_mesh((2, 2), ("worker", "model"), (kind, kind))
+    trainer, state = start(form, masked_mean, mesh=mesh)
+    gradients = [trainer.replay(state, ROWS, worker=worker).gradient for worker in (0, 1)]
+    np.testing.assert_allclose(gradients, [2 / 1.5, 7 / 1.5], rtol=1e-6)
+
+
+@in_every_form_with_workers
+def test_debug_nans_finds_the_step_in_a_scan_and_changes_no_sound_result(form):
+    trainer, state = start(form, log_loss, 3.0)
     batches = np.stack([ROWS, ROWS])
     expected, expected_metrics = trainer.steps(trainer.init(3.0), batches)
 
@@ -123,8 +143,9 @@ def test_debug_nans_finds_the_step_in_a_scan_and_changes_no_sound_result():
             trainer.steps(state, batches)
 
 
-def test_debug_nans_blames_the_optimizer_and_raises_in_an_evaluation():
-    trainer, state = start(log_loss, 1.0, jd.all_reduce(optax.scale(jnp.nan)))
+@in_every_form
+def test_debug_nans_blames_the_optimizer_and_raises_in_an_evaluation(form):
+    trainer, state = start(form, log_loss, 1.0, jd.all_reduce(optax.scale(jnp.nan)))
     with jax.debug_nans(True):
         with pytest.raises(FloatingPointError, match="state.* comes from the optimizer"):
             trainer.step(state, ROWS)
@@ -135,7 +156,8 @@ def test_debug_nans_blames_the_optimizer_and_raises_in_an_evaluation():
 @pytest.mark.medium
 @pytest.mark.usefixtures("standard_promotion")
 @pytest.mark.parametrize("fsdp", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_a_module_with_dropout_statistics_and_frozen_layers_is_replayed(fsdp):
+@in_every_form_with_workers
+def test_a_module_with_dropout_statistics_and_frozen_layers_is_replayed(form, fsdp):
     rngs = nnx.Rngs(0)
     layers = [nnx.Linear(4, 4, rngs=rngs), nnx.BatchNorm(4, rngs=rngs), nnx.Dropout(0.5, rngs=rngs)]
     batch = np.random.default_rng(0).normal(size=(2, 4, 4)).astype(np.float32)
@@ -145,6 +167,7 @@ def test_a_module_with_dropout_statistics_and_frozen_layers_is_replayed(fsdp):
 
     with jax.numpy_rank_promotion("allow"):
         trainer, state = start(
+            form,
             loss_fn,
             nnx.Sequential(*layers),
             mesh=jd.make_mesh((2, fsdp), ("worker", "fsdp"), devices=jax.devices()[: 2 * fsdp]),
@@ -158,16 +181,18 @@ def test_a_module_with_dropout_statistics_and_frozen_layers_is_replayed(fsdp):
     np.testing.assert_allclose(replayed.loss, metrics["workers"]["loss"][1], 1e-5)
 
 
-def test_a_replay_finds_the_diverged_worker_and_explains_a_conversion_to_float():
-    trainer, state = start(log_loss)
+@in_every_form_with_workers
+def test_a_replay_finds_the_diverged_worker_and_explains_a_conversion_to_float(form):
+    trainer, state = start(form, log_loss)
     assert trainer.replay(state, np.float32([[1, 2], [3, np.nan]])).worker == 1
 
-    trainer, state = start(lambda weight, batch, key: (weight * float(batch[0]), {}))
+    trainer, state = start(form, lambda weight, batch, key: (weight * float(batch[0]), {}))
     with pytest.raises(TypeError, match="A replay also traces the loss"):
         trainer.replay(state, ROWS)
 
 
-def test_a_worker_that_does_not_exist_is_rejected():
-    trainer, state = start(log_loss)
+@in_every_form_with_workers
+def test_a_worker_that_does_not_exist_is_rejected(form):
+    trainer, state = start(form, log_loss)
     with pytest.raises(jd.Refused, match="worker=2: expected a number from 0 to 1"):
         trainer.replay(state, ROWS, worker=2)

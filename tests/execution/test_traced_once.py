@@ -6,6 +6,7 @@ import numpy as np
 import optax
 import pytest
 from cases import one_in
+from support.call_forms import in_every_form, in_every_form_with_workers
 from support.compilations import compilations
 
 import jaxdist as jd
@@ -57,18 +58,20 @@ def test_a_run_and_its_restart_trace_the_loss_twice_each(tmp_path, monkeypatch, 
     assert len(traces) == 4
 
 
-def test_a_part_of_one_example_needs_no_third_trace():
+@in_every_form_with_workers
+def test_a_part_of_one_example_needs_no_third_trace(form):
     loss, traces = counted()
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=2)
     state = trainer.init(jnp.zeros(3))
     for batch in X[:4].reshape(2, 2, 1, 3):
         state, _ = trainer.step(state, batch)
     assert len(traces) == 2
 
 
-def test_another_precision_traces_the_loss_again():
+@in_every_form
+def test_another_precision_traces_the_loss_again(form):
     loss, traces = counted()
-    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1)
+    trainer = form.execute(jd.all_reduce(optax.sgd(0.1)), loss, workers=1)
     batch = X[None]
     assert "HIGHEST" not in trainer.lower(jnp.zeros(3), batch).as_text()
     with jax.default_matmul_precision("highest"):
