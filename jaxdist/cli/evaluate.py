@@ -45,7 +45,8 @@ def run(
       decimal: with --file: the decimal separator, if it is ambiguous
       day_first: with --file: whether 01/02/2024 is in February, if the dates are ambiguous
       use_accelerators: use TPUs, and GPUs that are in use; on a TPU slice, run the command on all hosts
-      step: the step of the checkpoint, or best (default: the newest intact one)
+      step: the step of the checkpoint, or best (default: the newest intact one; with --file, the last one of
+        a finished run)
     """
     folder = printing.run_of(run_folder, workdir, "jaxdist eval WORKDIR")
     accelerators.choose_devices(use_accelerators=use_accelerators)

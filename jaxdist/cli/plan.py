@@ -11,6 +11,7 @@ from tyro.conf import Suppress
 
 from jaxdist.cli import printing
 from jaxdist.cli.types import COUNTS, FAILURES, FILE, FRACTION, RATE, SECONDS
+from jaxdist.errors import Refused
 from jaxdist.storage import paths
 from jaxdist.utils.text_tables import format_bytes
 
@@ -84,7 +85,7 @@ def run(
 
     experiment = make_scalable(read_experiment)
 
-    _warn_of_omissions(experiment())
+    _check_can_be_planned(experiment())
     chips = chips_per_worker or plan_job.devices_per_worker(experiment())
     rate = utilisation or predict.UTILISATION
     if check:
@@ -130,18 +131,16 @@ def run(
     return 0
 
 
-def _warn_of_omissions(experiment: "Experiment") -> None:
+def _check_can_be_planned(experiment: "Experiment") -> None:
     if experiment.joint is not None:
-        print(
-            "jaxdist: warning: plan does not model jd.Joint, so its hosts and its communication are wrong "
-            "for sites; plan one site without joint, and see docs/sites/slow_links.md for the exchange",
-            file=sys.stderr,
+        raise Refused(
+            "plan does not model jd.Joint, so its hosts and its communication would be wrong for sites; "
+            "plan one site without joint, and see docs/sites/slow_links.md for the exchange"
         )
     if experiment.privacy is not None:
-        print(
-            "jaxdist: warning: plan predicts steps without differential privacy, which needs more memory, "
-            "time and communication, and rejects some algorithms; jaxdist inspect compiles the private step",
-            file=sys.stderr,
+        raise Refused(
+            "plan does not model differential privacy, which needs more memory, time and communication; "
+            "plan without it for a lower bound, or compile the private step with jaxdist inspect"
         )
 
 

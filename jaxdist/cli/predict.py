@@ -55,10 +55,6 @@ def run(
             f"--to {to} would overwrite the input; write --to {to.stem}_predicted{to.suffix}"
         )
     paths.check_writable(to.parent)
-    if step is None:
-        from jaxdist.run.export.unfinished_runs import find_final_step
-
-        step = find_final_step(run_folder)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
     made = results(
         run_folder,
@@ -95,11 +91,14 @@ def results(
         raise Refused(f"--threshold {threshold:g}: expected a probability; write --threshold 0.3")
     from jaxdist import tasks
     from jaxdist.run.export.loading import load_model
+    from jaxdist.run.export.unfinished_runs import find_final_step
 
     def progress(done: int, count: int) -> None:
         if done % 1024 == 0:
             terminal.print_line(f"{done:,} of {count:,} files", sys.stderr)
 
+    if step is None:
+        step = find_final_step(folder)
     model = load_model(folder, step=step, worker=worker)
     made = tasks.predict_file(model, file, progress=progress, **options)
     if threshold != 0.5 and len(made.label.classes) != 2:

@@ -30,7 +30,7 @@ __all__ = [
     "open_split",
     "prepared",
     "stream",
-    "warn_of_overlap",
+    "check_overlap",
 ]
 
 PREFIX = "tfds:"
@@ -182,10 +182,10 @@ def stream(
     return GlobalBatches(examples) if workers is None else examples
 
 
-def warn_of_overlap(
+def check_overlap(
     name: str, *, train: Any, test: Any, data_dir: str | os.PathLike[str] | None = None
 ) -> None:
-    """Issues a `jd.ResultWarning` if two splits share examples, as `"train"` and `"train[90%:]"` do.
+    """Raises `jd.Refused` if two splits share examples, as `"train"` and `"train[90%:]"` do.
 
     It compares their positions in the files, and reads no example.
 
@@ -195,7 +195,7 @@ def warn_of_overlap(
       test: the test split.
       data_dir: see `load`.
     """
-    split_checks.warn_of_overlap(Folder(find(name, data_dir=data_dir), name), train, test)
+    split_checks.check_overlap(Folder(find(name, data_dir=data_dir), name), train, test)
 
 
 def find(name: str, *, data_dir: str | os.PathLike[str] | None = None) -> Path:

@@ -129,7 +129,7 @@ def accuracy(
       logits: `logits(params, batch)` -> `[examples, classes]`.
       examples: a dict or tuple of arrays, or a loader, see `mean`.
       label: the key in `examples` of the integer labels, or their position: 1 for `(inputs, labels)`.
-        Negative labels, which mark hidden ones, get a warning; examples with no others are rejected.
+        Examples with negative labels, which mark hidden ones, are left out.
       top: if at least 2, there is another metric. For 5 it is `top_5_accuracy`: how often the label is among
         the 5 classes with the largest logits.
       weight: see `mean`.
@@ -147,7 +147,9 @@ def accuracy(
 
     label_range = evaluation_labels.LabelRange()
     if _are_arrays(examples):
-        evaluation_labels.check_class_labels(examples, label=label, weight=weight)
+        examples = evaluation_labels.drop_hidden_labels(
+            examples, label=label, weight=weight, per_worker=per_worker
+        )
         label_range.add_labels(examples, label=label, weight=weight)
     elif evaluation_loader.is_loader(examples):
         examples = functools.partial(
@@ -155,6 +157,7 @@ def accuracy(
             batched(examples, batch_size),
             label=label,
             weight=weight,
+            per_worker=per_worker,
             label_range=label_range,
         )
 

@@ -1,13 +1,14 @@
 """Checks the labels of an evaluation on the host, in arrays or in the batches of a loader."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
 
+import jax
 import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import result_warnings
+from jaxdist.utils.data_versions import keeps_fault, refuse_new_run
 
 Key = str | int
 Batches = Callable[[], Iterable[PyTree]]
@@ -15,10 +16,8 @@ ALL_ARE_HIDDEN = (
     "all labels of evaluation.accuracy are negative, as hidden labels are: expected classes from 0; use "
     "examples with labels, such as a validation split"
 )
-SOME_ARE_HIDDEN = (
-    "examples of evaluation.accuracy have negative labels, as hidden labels are, and count as wrong; leave "
-    "them out, or give them the weight 0"
-)
+SOME_ARE_HIDDEN = "examples of evaluation.accuracy have negative labels, as hidden labels are"
+GIVE_NO_WEIGHT = "give them the weight 0, and name its key in weight="
 
 
 def check_keys(evaluation: str, examples: PyTree, *names: Key | None) -> None:
@@ -50,14 +49,31 @@ def check_keys(evaluation: str, examples: PyTree, *names: Key | None) -> None:
     )
 
 
-def check_class_labels(examples: PyTree, *, label: Key, weight: Key | None) -> None:
-    """Rejects examples whose labels are all hidden, and warns if some are."""
+def drop_hidden_labels(
+    examples: PyTree, *, label: Key, weight: Key | None, per_worker: bool
+) -> PyTree:
+    """The examples that have a label.
+
+    Raises:
+      Refused: all labels are hidden, or some are and each worker has its own examples.
+    """
     is_hidden = _find_hidden_labels(examples, label=label, weight=weight)
     if not is_hidden.any():
-        return
+        return examples
     if is_hidden.all():
         raise Refused(ALL_ARE_HIDDEN)
-    result_warnings.warn(SOME_ARE_HIDDEN, stacklevel=3)
+    if per_worker:
+        refuse_new_run(SOME_ARE_HIDDEN, GIVE_NO_WEIGHT)
+        return examples
+    if keeps_fault(f"{SOME_ARE_HIDDEN}, and count as wrong", corrected_in=4):
+        return examples
+    result_warnings.warn(f"{SOME_ARE_HIDDEN}, and are left out")
+    return _select_labeled(examples, label)
+
+
+def _select_labeled(examples: PyTree, label: Key) -> PyTree:
+    is_labeled = np.asarray(examples[label]) >= 0
+    return jax.tree.map(lambda x: np.asarray(x)[is_labeled], examples)
 
 
 class LabelRange:
@@ -92,23 +108,34 @@ class LabelRange:
 
 
 def watch_class_labels(
-    batches: Batches, *, label: Key, weight: Key | None, label_range: LabelRange
+    batches: Batches, *, label: Key, weight: Key | None, per_worker: bool, label_range: LabelRange
 ) -> Iterator[PyTree]:
-    """Yields the batches, and warns at the first one with a hidden label.
+    """Yields the batches without the examples whose labels are hidden.
 
     Raises:
-      Refused: all labels are hidden. A first batch without any label is held back until that is known.
+      Refused: see `drop_hidden_labels`.
     """
-    find_hidden = partial(_find_hidden_labels, label=label, weight=weight)
-    has_warned = False
-    for number, batch in enumerate(batches()):
-        if not has_warned and find_hidden(batch).any():
-            if number == 0 and all(find_hidden(other).all() for other in batches()):
-                raise Refused(ALL_ARE_HIDDEN)
-            result_warnings.warn(SOME_ARE_HIDDEN)
-            has_warned = True
+    has_labels = False
+    has_hidden_labels = False
+    for batch in batches():
         label_range.add_labels(batch, label=label, weight=weight)
-        yield batch
+        is_hidden = _find_hidden_labels(batch, label=label, weight=weight)
+        if not is_hidden.any():
+            has_labels = True
+            yield batch
+            continue
+
+        if per_worker:
+            raise Refused(f"{SOME_ARE_HIDDEN}; {GIVE_NO_WEIGHT}")
+        has_hidden_labels = True
+        if not is_hidden.all():
+            has_labels = True
+            yield _select_labeled(batch, label)
+
+    if has_hidden_labels and not has_labels:
+        raise Refused(ALL_ARE_HIDDEN)
+    if has_hidden_labels:
+        result_warnings.warn(f"{SOME_ARE_HIDDEN}, and are left out")
 
 
 def check_binary_labels(examples: PyTree, *, label: Key, mask: Key | None) -> None:

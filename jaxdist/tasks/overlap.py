@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from jaxdist.utils.data_versions import refuse_new_run
 from jaxdist.utils.result_warnings import warn
 
 # Of a larger set, a random sample is compared.
@@ -50,30 +51,24 @@ def drop_repeated_rows(hashes: Sequence[int]) -> list[int]:
     return [row for row, count in Counter(hashes).items() if count == 1]
 
 
-def warn_of_equal_rows(train: Sequence[int], test: Sequence[int], *, name: str) -> bool:
-    """Warns if more test rows equal a training row than chance explains; both are from `hash_rows`.
+def count_shared_rows(train: Sequence[int], test: Sequence[int]) -> int:
+    """How many test rows equal a training row; 0 if chance explains them. Both are from `hash_rows`.
 
     Different examples with few features are often equal. How often shows among the training rows.
-
-    Returns:
-      Whether it has warned.
     """
     counts = Counter(train)
     if len(counts.keys() & test) <= PLACEHOLDER_ROWS:
-        return False
+        return 0
     shared = sum(row in counts for row in test)
     chance = sum(count for count in counts.values() if count > 1) / len(train)
     expected = chance * len(test)
     # The second term is the uncertainty of `chance`, whose equal rows come in pairs.
     variance = (1 + expected * (1 - chance)) * (1 + 2 * len(test) / len(train))
-    if shared <= expected + 3 * math.sqrt(variance):
-        return False
-    warn_of_overlap(f"at least {shared:,} examples of {name}")
-    return True
+    return shared if shared > expected + 3 * math.sqrt(variance) else 0
 
 
-def warn_of_equal_passages(train: np.ndarray, test: np.ndarray, *, name: str) -> None:
-    """Warns if a tenth of the passages of a test text are in the training text; both are arrays of tokens.
+def check_passages(train: np.ndarray, test: np.ndarray, *, name: str) -> None:
+    """Rejects a test text if a tenth of its passages are in the training text; both are arrays of tokens.
 
     The training text is cut into blocks, and a copied passage of twice that length contains one of them.
     Passages that the training text repeats are boilerplate, and do not count.
@@ -93,12 +88,15 @@ def warn_of_equal_passages(train: np.ndarray, test: np.ndarray, *, name: str) ->
     occurrences = Counter(owners.get(block.tobytes()) for block in compared)
     shared = sum(occurrences[passage] == 1 for passage in range(passages))
     if shared >= max(3, passages / 10):
-        warn_of_overlap(f"at least {shared} of {passages} sampled passages of {name}")
+        refuse_new_run(
+            f"at least {shared} of {passages} sampled passages of {name} are also in the training data",
+            "remove them from one of the two, or leave out held_out=, so that a part of the text is held out",
+        )
 
 
-def warn_of_overlap(examples: str) -> None:
-    """Warns that the test examples which a phrase names are trained on."""
+def warn_of_overlap(shared: int, name: str) -> None:
+    """Warns that some examples of an evaluation are trained on."""
     warn(
-        f"{examples} are also in the training data, so the test metrics will be too good; remove the "
-        "overlap from one of the two"
+        f"at least {shared:,} examples of the evaluation {name!r} are also in the training data, so the "
+        "test metrics will be too good; remove the overlap from one of the two"
     )

@@ -53,6 +53,12 @@ def keeps_fault(fault: str, *, corrected_in: int = 2) -> bool:
     return False
 
 
+def refuse_new_run(fault: str, fix: str, *, corrected_in: int = 4) -> None:
+    """Rejects data that earlier versions have accepted. A run of those keeps them, with a warning."""
+    if not keeps_fault(fault, corrected_in=corrected_in):
+        raise Refused(f"{fault}; {fix}")
+
+
 @contextlib.contextmanager
 def record_corrections() -> Iterator[list[int]]:
     """Yields a list that collects `corrected_in` of each fault that the block has avoided."""

@@ -1,6 +1,7 @@
 """An evaluation gives the same metrics from a loader as from arrays, and notices hidden labels in both."""
 
 import grain
+import jax
 import numpy as np
 import optax
 import pytest
@@ -56,24 +57,28 @@ def test_what_cannot_be_evaluated_is_rejected_with_a_fix():
         list(evaluation.binary(get_scores, make_loader(-LABELS), label=1).batches())
 
 
-def test_hidden_labels_are_noticed_unless_they_have_no_weight():
-    with pytest.raises(jd.Refused, match="all labels .* are negative"):
-        evaluation.accuracy(get_scores, (SCORES, np.full(23, -1)), label=1)
-
-    labels = np.append(LABELS[:-1], -1)
-    with pytest.warns(jd.ResultWarning, match="negative labels"):
-        evaluation.accuracy(get_scores, (SCORES, labels), label=1)
-    with pytest.warns(jd.ResultWarning, match="negative labels"):
-        list(evaluation.accuracy(get_scores, make_loader(labels), label=1).batches())
-    evaluation.accuracy(get_scores, (SCORES, labels, labels >= 0), label=1, weight=2)
+def compute_accuracy(examples, **options):
+    accuracy = evaluation.accuracy(get_scores, examples, label=1, **options)
+    sums = [accuracy.measure(None, batch, None) for batch in accuracy.batches()]
+    return accuracy.compute(jax.tree.map(lambda *x: np.sum(x), *sums))["accuracy"]
 
 
-def test_a_loader_is_rejected_only_if_none_of_its_batches_has_a_label():
-    with pytest.raises(jd.Refused, match="all labels .* are negative"):
-        next(evaluation.accuracy(get_scores, make_loader(np.full(23, -1)), label=1).batches())
-    only_last = np.append(np.full(22, -1), 0)
-    with pytest.warns(jd.ResultWarning, match="negative labels"):
-        next(evaluation.accuracy(get_scores, make_loader(only_last), label=1).batches())
+@pytest.mark.parametrize("hidden", [1, 20])
+def test_examples_with_hidden_labels_are_left_out(hidden):
+    labels = np.where(np.arange(23) < hidden, -1, SCORES.argmax(1)).astype(np.int32)
+    for examples in ((SCORES, labels), make_loader(labels)):
+        with pytest.warns(jd.ResultWarning, match="negative labels.* are left out"):
+            assert compute_accuracy(examples) == 1
+    assert compute_accuracy((SCORES, labels, labels >= 0), weight=2) == 1
+    with pytest.raises(jd.Refused, match="give them the weight 0"):
+        compute_accuracy((SCORES[None], labels[None]), per_worker=True)
+
+
+def test_examples_without_any_label_are_rejected():
+    labels = np.full(23, -1)
+    for examples in ((SCORES, labels), make_loader(labels)):
+        with pytest.raises(jd.Refused, match="all labels .* are negative"):
+            compute_accuracy(examples)
 
 
 @pytest.mark.parametrize("is_loader", [False, True])

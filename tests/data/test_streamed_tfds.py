@@ -29,15 +29,14 @@ FEATURES = {
     "label": tfds.features.ClassLabel(num_classes=SHARDS),
     "number": np.int64,
 }
-SORTED = "seem to be sorted by class"
 
 
 def make_dot(number):
-    """Its color tells its number, and its class is that of its shard."""
+    """Its color tells its number."""
     image = prepared_sets.png(np.full((4, 4, 3), (*divmod(number, 256), 0), np.uint8))
     if number == DAMAGED:
         image = io.BytesIO(image.getvalue()[:40])
-    return {"image": image, "label": number // SHARD_SIZE, "number": number}
+    return {"image": image, "label": number % SHARDS, "number": number}
 
 
 def read_colors(batch):
@@ -58,19 +57,18 @@ def make_stream(data_dir, split="train", *, workers=2, batch_size=16, **options)
 
 
 def make_task(data_dir, **options):
-    with pytest.warns(jd.ResultWarning, match=SORTED):
-        return jd.tasks.photographs(
-            2,
-            name=NAME,
-            model=jd.models.MLP(),
-            classes=SHARDS,
-            side=4,
-            batch_size=16,
-            test_batch_size=32,
-            data_dir=data_dir,
-            streaming=True,
-            **options,
-        )
+    return jd.tasks.photographs(
+        2,
+        name=NAME,
+        model=jd.models.MLP(),
+        classes=SHARDS,
+        side=4,
+        batch_size=16,
+        test_batch_size=32,
+        data_dir=data_dir,
+        streaming=True,
+        **options,
+    )
 
 
 def read_numbers(stream, steps, **selection):
@@ -180,12 +178,13 @@ def test_a_process_fetches_only_the_test_batches_that_it_evaluates(bucket):
     assert numbers.tolist() == [number for number in range(COUNT) if number != DAMAGED]
 
 
-def test_shuffled_shards_get_no_warning_of_sorted_ones(tmp_path):
-    numbers = np.random.default_rng(0).permutation(256).tolist()
-    examples = [make_dot(number) | {"label": number % 2} for number in numbers]
-    splits = {"train": examples, "validation": [make_dot(number) for number in range(8)]}
-    prepared_sets.prepare(tmp_path, "dots", FEATURES, splits, shards=8)
-    jd.tasks.photographs(2, name=NAME, model=jd.models.MLP(), data_dir=tmp_path, streaming=True)
+def test_shards_that_are_sorted_by_class_are_not_streamed(tmp_path):
+    examples = [make_dot(number) | {"label": number // SHARD_SIZE} for number in range(COUNT)]
+    splits = {"train": examples, "validation": [make_dot(number) for number in range(SHARDS)]}
+    prepared_sets.prepare(tmp_path, "dots", FEATURES, splits, shards=SHARDS)
+    with pytest.raises(jd.Refused, match="sorted by class.* streaming=False"):
+        make_task(tmp_path)
+    jd.tasks.photographs(2, name=NAME, model=jd.models.MLP(), classes=SHARDS, data_dir=tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -324,7 +323,6 @@ def experiment() -> jd.Experiment:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.filterwarnings(f"ignore:.*{SORTED}")
 def test_hosts_of_one_worker_fetch_their_shares_and_resume_without_earlier_shards(sets, tmp_path):
     def list_cached(start, process):
         return {x.name for x in tmp_path.glob(f"2_{start}_{process}/jaxdist/shards/files/*")}

@@ -257,14 +257,14 @@ def test_hidden_labels_are_counted_at_every_load(wines):
 
 
 @pytest.mark.parametrize("task", ["tfds_images", "photographs"])
-def test_tasks_reject_hidden_labels_and_warn_of_overlapping_splits(wines, task):
+def test_tasks_reject_hidden_labels_and_overlapping_splits(wines, task):
     def make_task(train, test):
         return getattr(jd.tasks, task)(2, name=NAME, model=jd.models.MLP(), train=train, test=test)
 
     make_task(*tfds.even_splits("train", 2))
     with pytest.raises(jd.Refused, match="split 'test' of tfds:wines has hidden labels"):
         make_task("train", "test")
-    with pytest.warns(jd.ResultWarning, match="9 of the 21 examples in the test split"):
+    with pytest.raises(jd.Refused, match="9 of the 21 examples in the test split"):
         make_task("train[:80%]", "train[50%:]+validation")
 
 

@@ -77,7 +77,7 @@ def test_a_person_is_one_record_across_files_and_the_rows_are_not_counted_for_ot
     assert task.worker_weights == [7]
     assert task.metadata == make_table(sites=2).metadata
     assert task.data_digest() != make_table(sites=2).data_digest()
-    with pytest.warns(jd.ResultWarning, match="both training and test rows: 2"):
+    with pytest.raises(jd.Refused, match="both training and test rows: 2"):
         make_table(test=tmp_path / "a.csv")
 
 
@@ -102,7 +102,7 @@ def test_without_a_person_no_file_is_doubled_silently(tmp_path):
         (tmp_path / name).write_text("age,ill\n5,0\n9,1\n")
     with pytest.warns(jd.ResultWarning, match="read once"):
         assert len(read("a.csv", "a*.csv").stream.shards[0]) == 2
-    with pytest.warns(jd.ResultWarning, match="b.csv repeats the rows of"):
+    with pytest.raises(jd.Refused, match="b.csv repeats the rows of"):
         read("*.csv")
     with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
         assert "up to 2 times" in read("a.csv", "a*.csv").privacy_unit

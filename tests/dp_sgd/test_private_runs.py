@@ -21,7 +21,6 @@ from jaxdist.dp_sgd import ledger, sampling
 # The loss of `NOISE` is zero, so that the model is the sum of the noise.
 pytestmark = [
     pytest.mark.usefixtures("standard_promotion"),
-    pytest.mark.filterwarnings("ignore:the loss is zero for all"),
 ]
 FEDERATED = jd.federated(optax.sgd(1.0), local_steps=2)
 # The model is the sum of all noise.
@@ -227,15 +226,18 @@ def test_a_model_or_an_optimizer_that_would_change_its_meaning_is_rejected(tmp_p
 
 
 @pytest.mark.slow
-def test_weights_that_cancel_and_gradients_that_are_not_finite_get_warnings(tmp_path):
+def test_weights_that_cancel_are_rejected_and_gradients_that_are_not_finite_are_named(tmp_path):
     def loss(w, batch, key):
         weights = abs(batch["y"][:, 0])
         return (weights * batch["x"][:, 0] ** 2).sum() / weights.sum() + 0 * jnp.linalg.norm(w), {}
 
-    with pytest.warns(jd.ResultWarning, match="not finite|not the mean"):
-        train(tmp_path, NOISE._replace(loss_fn=loss), lines := [], steps=1)
-    assert any("not the mean of those of its records" in line for line in lines)
-    assert any("have gradients that are not finite" in line for line in lines)
+    task = NOISE._replace(loss_fn=loss)
+    with pytest.raises(
+        jd.Refused, match="not the mean of those of its records.*allow='split_batch'"
+    ):
+        train(tmp_path, task, steps=1)
+    with pytest.warns(jd.ResultWarning, match="have gradients that are not finite"):
+        train(tmp_path, task, steps=1, execution=jd.Execution(allow="split_batch"))
 
 
 @pytest.mark.medium
@@ -247,7 +249,7 @@ def test_packed_documents_are_rejected():
 @pytest.mark.slow
 @pytest.mark.essential
 def test_a_gradient_whose_norm_overflows_gets_a_warning(tmp_path):
-    with pytest.warns(jd.ResultWarning, match="not finite|loss is zero"):
+    with pytest.warns(jd.ResultWarning, match="not finite"):
         train(
             tmp_path,
             NOISE._replace(loss_fn=lambda w, x, key: (1e20 * w[0], {})),

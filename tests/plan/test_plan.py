@@ -203,6 +203,14 @@ def test_the_command_says_that_it_predicts(tmp_path, capsys):
     assert main.main(["plan", config, "--utilisation", "2"]) == 2
 
 
+@pytest.mark.medium
+def test_the_command_rejects_what_it_does_not_model(tmp_path, capsys, standard_promotion):
+    config = str(ROOT / "configs" / "language_model.py")
+    sites = ["--sites", "2", "--site", "0", "--folder", str(tmp_path)]
+    assert main.main(["plan", config, *sites]) == 2
+    assert "plan does not model jd.Joint" in capsys.readouterr().err
+
+
 def test_the_page_ends_with_what_the_benchmark_prints(capsys):
     runpy.run_path(
         str(ROOT / "benchmarks/accelerators/plan_against_published.py"), run_name="__main__"

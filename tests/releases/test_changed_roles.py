@@ -105,8 +105,7 @@ def test_other_selectors_keep_weights_and_momentum_also_after_a_crash(name, tmp_
         patch.setattr(TrainingLoop, "train", lambda self: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             trained(tmp_path, algorithm, 5, frozen="c")
-    with pytest.warns(jd.ResultWarning, match="is that of step 2 of"):
-        assert_steps(jd.load_model(tmp_path).params, a=0, b=2, c=2)
+    assert_steps(jd.load_model(tmp_path, step="newest").params, a=0, b=2, c=2)
     # The momentum of ZeRO is in shards, from which a personal array starts again.
     roles = {"frozen": "b", "personal": () if name == "zero" else "c"}
     assert_steps(trained(tmp_path, algorithm, 5, **roles), a=3, b=2, c=5)
@@ -128,8 +127,7 @@ def test_a_run_that_falls_back_to_an_earlier_step_gets_the_frozen_arrays_of_that
         trained(tmp_path, algorithm, steps, keep_newest=3, frozen=frozen)
     for step in ("3", "4"):
         shutil.rmtree(tmp_path / "checkpoints" / step)
-    with pytest.warns(jd.ResultWarning, match="is that of step 2 of 4"):
-        assert jd.load_model(tmp_path).step == 2
+    assert jd.load_model(tmp_path, step="newest").step == 2
     assert_steps(trained(tmp_path, algorithm, 4, frozen="a"), a=0, b=4, c=4)
 
 

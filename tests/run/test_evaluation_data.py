@@ -44,17 +44,17 @@ def start_run(examples, *, is_private=False, **options):
     check_evaluation_data(experiment.task, checked, is_private=is_private)
 
 
-def test_hidden_labels_get_a_warning_in_arrays_and_in_batches():
+def test_hidden_labels_are_rejected_in_arrays_and_in_batches():
     hidden = {**make_examples(), "label": np.full(40, -1, np.int32)}
     for examples in (hidden, lambda: [hidden]):
-        with pytest.warns(jd.ResultWarning, match="'test' has only negative values in 'label'"):
+        with pytest.raises(jd.Refused, match="'test' has only -1 in 'label'"):
             start_run(examples)
 
 
-def test_missing_values_get_no_warning_if_a_later_training_batch_has_some_too():
+def test_missing_values_are_accepted_if_a_later_training_batch_has_some_too():
     examples = make_examples()
     examples["x"][-1] = np.nan
-    with pytest.warns(jd.ResultWarning, match="holds nan"):
+    with pytest.raises(jd.Refused, match="holds nan"):
         start_run(examples)
 
     training = make_examples(0, 140)
@@ -66,7 +66,7 @@ def test_missing_values_get_no_warning_if_a_later_training_batch_has_some_too():
 def test_examples_that_the_training_masks_are_no_overlap():
     training = {**make_examples(0, 140), "mask": np.arange(140) < 80}
     start_run(make_examples(80, 140), training=training)
-    with pytest.warns(jd.ResultWarning, match="at least 10 examples"):
+    with pytest.raises(jd.Refused, match="at least 10 examples"):
         start_run(make_examples(70, 140), training=training)
 
 
@@ -77,11 +77,11 @@ def test_a_placeholder_for_damaged_examples_is_no_overlap():
 
 
 @pytest.mark.parametrize(("key", "value"), [("x", np.nan), ("label", 3), ("label", -1)])
-def test_a_bad_value_in_the_last_batch_gets_a_warning_unless_it_is_padding(key, value):
+def test_a_bad_value_in_the_last_batch_is_rejected_unless_it_is_padding(key, value):
     examples = make_examples()
     examples[key][-1] = value
     check = partial(jd.data.check_batch, classes=3)
-    with pytest.warns(jd.ResultWarning, match=f"'test' fail the check .*{key}.* holds {value}"):
+    with pytest.raises(jd.Refused, match=f"'test' fail the check .*{key}.* holds {value}"):
         start_run(examples, check=check)
     start_run({**examples, "weight": np.arange(40) < 39}, check=check)
 
@@ -92,12 +92,18 @@ def test_the_check_of_a_user_gets_evaluation_data_in_the_shape_of_a_training_bat
         if batch["x"].max() >= 100:
             raise jd.Refused("x is not scaled")
 
-    with pytest.warns(jd.ResultWarning, match="x is not scaled"):
+    with pytest.raises(jd.Refused, match="x is not scaled"):
         start_run(make_examples(), check=check)
+    start_run(make_examples(), check=lambda batch: None)
 
 
-def test_only_held_out_examples_that_are_trained_on_get_a_warning():
-    with pytest.warns(jd.ResultWarning, match="10 examples of the evaluation 'test' are also in"):
+def test_a_few_copies_in_a_large_test_set_get_only_a_warning():
+    with pytest.warns(jd.ResultWarning, match="30 examples of the evaluation 'test' are also in"):
+        start_run(make_examples(70, 3200))
+
+
+def test_only_held_out_examples_that_are_trained_on_are_rejected():
+    with pytest.raises(jd.Refused, match="10 examples of the evaluation 'test' are also in"):
         start_run(make_examples(90, 140))
     start_run(make_examples(100, 140))
     for name in ("train", "eval_training", "trainset_eval"):
@@ -107,7 +113,7 @@ def test_only_held_out_examples_that_are_trained_on_get_a_warning():
 
 @pytest.mark.interop
 @pytest.mark.medium
-def test_loaders_that_share_examples_of_a_data_set_get_a_warning():
+def test_loaders_that_share_examples_of_a_data_set_are_rejected():
     data = pytest.importorskip("torch.utils.data")
     dataset = [{"x": np.float32([x, 1]), "label": np.int32(x % 2)} for x in range(40)]
 
@@ -125,13 +131,13 @@ def test_loaders_that_share_examples_of_a_data_set_get_a_warning():
 
     start(data.Subset(dataset, range(30, 40)))
     for test_set, shared in ((data.Subset(dataset, range(25, 40)), 5), (dataset, 30)):
-        with pytest.warns(jd.ResultWarning, match=f"at least {shared} examples of the evaluation"):
+        with pytest.raises(jd.Refused, match=f"at least {shared} examples of the evaluation"):
             start(test_set)
 
 
 @pytest.mark.interop
 @pytest.mark.medium
-def test_equal_rows_in_two_sets_of_tensors_get_a_warning():
+def test_equal_rows_in_two_sets_of_tensors_are_rejected():
     torch = pytest.importorskip("torch")
     rows = torch.arange(80.0).reshape(40, 2)
 
@@ -152,7 +158,7 @@ def test_equal_rows_in_two_sets_of_tensors_get_a_warning():
         check_evaluation_data(task, checked, is_private=False)
 
     start(rows[28:])
-    with pytest.warns(jd.ResultWarning, match="at least 8 examples of the evaluation"):
+    with pytest.raises(jd.Refused, match="at least 8 examples of the evaluation"):
         start(rows[20:])
 
 
@@ -206,7 +212,7 @@ def test_examples_of_loaders_that_are_equal_by_chance_get_no_warning(tmp_path, v
 @pytest.mark.interop
 @pytest.mark.medium
 @pytest.mark.parametrize("attribute", ["samples", "data"])
-def test_two_views_of_the_same_images_get_a_warning_whatever_their_transforms(attribute, tmp_path):
+def test_two_views_of_the_same_images_are_rejected_whatever_their_transforms(attribute, tmp_path):
     data = pytest.importorskip("torch.utils.data")
     (tmp_path / "0.jpg").touch()
     stored = {
@@ -237,7 +243,7 @@ def test_two_views_of_the_same_images_get_a_warning_whatever_their_transforms(at
         check_evaluation_data(task, checked, is_private=False)
 
     start(range(30, 40))
-    with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
+    with pytest.raises(jd.Refused, match="at least 10 examples of the evaluation"):
         start(range(20, 40))
 
 
@@ -269,7 +275,7 @@ def test_a_transform_of_a_hugging_face_data_set_does_not_hide_an_overlap():
 
     training_set = select(range(30), 2)
     start_on_datasets(training_set, select(range(30, 40), 1))
-    with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
+    with pytest.raises(jd.Refused, match="at least 10 examples of the evaluation"):
         start_on_datasets(training_set, select(range(20, 40), 1))
     assert training_set[0]["x"][1] == 1
 
@@ -298,7 +304,7 @@ def test_file_names_in_a_data_frame_are_compared_with_their_folder(tmp_path):
     training_set = Photos("train", range(30))
     start_on_datasets(training_set, Photos("train", range(30, 40)))
     start_on_datasets(training_set, Photos("test", range(20)))
-    with pytest.warns(jd.ResultWarning, match="at least 10 examples of the evaluation"):
+    with pytest.raises(jd.Refused, match="at least 10 examples of the evaluation"):
         start_on_datasets(training_set, Photos("train", range(20, 40)))
 
 

@@ -117,7 +117,7 @@ def test_overflows_that_no_scale_ends_get_a_message_whose_fix_works(tmp_path, st
         stream = jd.data.Stream({"price": np.float32([2e5])}, [[0]], batch_size=1, seed=0)
         task = jd.tasks.Task(
             lambda key: jnp.zeros(()),
-            lambda w, x: ((w - x["price"] / 1000 / 200) ** 2).mean(),
+            lambda w, x: ((x["price"] @ w[None] / 1000 / 200 - 1) ** 2).mean(),
             stream,
         )
         execution = jd.Execution(compute_dtype=jd.MixedPrecision(jnp.float16, **options))
@@ -136,7 +136,7 @@ def test_overflows_that_no_scale_ends_get_a_message_whose_fix_works(tmp_path, st
     )
     with (
         warns_of_loss(),
-        pytest.warns(jd.ResultWarning, match="5 of the 5 steps were skipped.*keep_batch"),
+        pytest.raises(FloatingPointError, match="step 5: all steps were skipped.*keep_batch"),
     ):
         train(5)
     with (

@@ -53,8 +53,7 @@ def test_a_number_for_the_switch_of_a_metric_is_rejected(name):
 def test_equal_weights_and_clients_that_share_a_shard_are_not_rejected():
     equal = jd.federated(SGD, local_steps=5, clients=400, client_weights=np.full(400, 7))
     check_cohort(equal, task(DRAWN))
-    with pytest.warns(UserWarning, match="the same clients and seed"):
-        check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5) // 2, 200))
+    check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5) // 2, 200))
 
 
 @pytest.mark.slow

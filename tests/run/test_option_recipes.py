@@ -111,10 +111,9 @@ def test_unknown_names_are_rejected(path):
 def test_the_default_number_of_steps_is_not_ignored_silently(path):
     assert not config_file.read(str(path), ["--epochs", "2"]).warnings
     words = ["--steps", "300", "--epochs", "2"]
-    with pytest.warns(jd.ResultWarning, match="--steps 300 is ignored"):
-        (warning,) = config_file.read(str(path), words).warnings
-    assert "--steps 300 is ignored" in warning
-    advice = warning.partition("write ")[2].split()
+    with pytest.raises(jd.Refused, match="--steps 300 is ignored") as refusal:
+        config_file.read(str(path), words)
+    advice = str(refusal.value).partition("write ")[2].split()
     assert config_file.read(str(path), [*words, *advice]).experiment.steps == 300
 
 

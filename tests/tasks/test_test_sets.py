@@ -1,4 +1,4 @@
-"""A task rejects test data with hidden labels, and warns of those that it also trains on."""
+"""A task rejects test data with hidden labels, and does not train on its test data."""
 
 import json
 import shutil
@@ -12,15 +12,26 @@ import jaxdist as jd
 from jaxdist.tasks.image_classification import shared_images
 from jaxdist.tasks.object_detection.detection_task import own_images
 from jaxdist.tasks.sentiment_analysis import rated_texts
+from jaxdist.utils import data_versions
 
 
 def make_rows(start, stop):
     return {"x": np.arange(start, stop) / 7, "y": np.arange(start, stop) % 2}
 
 
-def test_test_rows_that_are_trained_on_get_a_warning():
-    with pytest.warns(jd.ResultWarning, match="20 examples of the test table are also in"):
-        jd.tasks.table(make_rows(0, 100), label="y", test=make_rows(80, 130))
+def test_copies_of_test_rows_are_not_trained_on():
+    def count_rows(test):
+        task = jd.tasks.table(make_rows(0, 100), label="y", test=test)
+        return len(task.stream.shards[0])
+
+    with pytest.warns(
+        jd.ResultWarning, match="20 training rows are also in the test table, and are left"
+    ):
+        assert count_rows(make_rows(80, 130)) == 80
+    with pytest.raises(jd.Refused, match="all 100 training rows are also in the test table"):
+        count_rows(make_rows(0, 100))
+    with data_versions.use_version(3), pytest.warns(jd.ResultWarning, match="keeps its data"):
+        assert count_rows(make_rows(80, 130)) == 100
 
 
 def test_hidden_labels_of_a_table_are_named():
@@ -33,8 +44,7 @@ def test_hidden_labels_of_a_table_are_named():
         load([None] * 20)
     with pytest.warns(jd.ResultWarning, match="in 5 of 20 test rows, such as row 4"):
         load([0, 1, 1, -1] * 5)
-    with pytest.warns(jd.ResultWarning, match="the same in all test rows"):
-        load([0] * 20)
+    load([0] * 20)
 
 
 def test_held_out_documents_that_are_trained_on_get_a_warning():
@@ -43,8 +53,8 @@ def test_held_out_documents_that_are_trained_on_get_a_warning():
         jd.tasks.text(1, file=records[:40], held_out=records[30:], context=8)
 
 
-@pytest.mark.parametrize(("most", "copies"), [(5000, 2), (10, 1)])
-def test_copies_of_training_images_get_a_warning(most, copies, tmp_path, monkeypatch):
+@pytest.mark.parametrize("most", [5000, 10])
+def test_copies_of_test_images_are_not_trained_on(most, tmp_path, monkeypatch):
     monkeypatch.setattr(shared_images, "TRAINING_IMAGES", most)
     prepared_sets.write_pictures(tmp_path / "train")
     train = tmp_path / "train/class 1"
@@ -53,15 +63,20 @@ def test_copies_of_training_images_get_a_warning(most, copies, tmp_path, monkeyp
     shutil.move(train / "1.png", test)
     shutil.copy(train / "2.png", test)
     shutil.copy(train / "3.png", test / "renamed.png")
-    with pytest.warns(jd.ResultWarning, match=f"{copies} test images, such as .*2.png"):
-        jd.tasks.image_folder(tmp_path, workers=2, model=jd.models.MLP())
+    with pytest.warns(
+        jd.ResultWarning, match="2 training images, such as .*2.png, .* are left out"
+    ):
+        task = jd.tasks.image_folder(tmp_path, workers=2, model=jd.models.MLP())
+    files = set(task.stream.source.files)
+    assert "class 1/0.png" in files
+    assert files.isdisjoint({"class 1/2.png", "class 1/3.png"})
 
 
 @pytest.mark.parametrize("content", [b"", b"<html>Not found</html>"])
 def test_equal_damaged_files_are_no_copies_of_images(content, tmp_path):
     for name in ("a.jpg", "b.jpg"):
         (tmp_path / name).write_bytes(content)
-    shared_images.warn_of_copies(tmp_path, ["a.jpg"], tmp_path, ["b.jpg"])
+    assert shared_images.list_untested(tmp_path, ["a.jpg"], tmp_path, ["b.jpg"]).tolist() == [0]
 
 
 def test_test_annotations_need_boxes_and_images_of_their_own(tmp_path):
@@ -76,9 +91,8 @@ def test_test_annotations_need_boxes_and_images_of_their_own(tmp_path):
     shutil.copy(tmp_path / "class 0/0.png", tmp_path / "copy.png")
     images = [*content["images"], {"id": 2, "file_name": "copy.png", "width": 40, "height": 36}]
     (tmp_path / "both.json").write_text(json.dumps({**content, "images": images}))
-    with pytest.warns(jd.ResultWarning, match="1 test images"):
-        train, _ = own_images(tmp_path, tmp_path / "both.json", tmp_path / "a.json")
-    assert train.files == ["copy.png"]
+    with pytest.raises(jd.Refused, match="all 1 training images, such as .*copy.png, are copies"):
+        own_images(tmp_path, tmp_path / "both.json", tmp_path / "a.json")
     with pytest.raises(jd.Refused, match="hidden.json has no boxes"):
         own_images(tmp_path, tmp_path / "a.json", tmp_path / "hidden.json")
 
@@ -102,9 +116,18 @@ def test_prepared_texts_with_hidden_test_labels_are_tested_on_the_validation_spl
     assert "'validation' is the test set" in texts.read[0]
 
 
-def test_a_table_of_rated_texts_whose_labels_are_hidden_is_named(tmp_path):
+def test_a_table_of_rated_texts_whose_labels_are_hidden_is_rejected(tmp_path):
     for name, labels in {"train": [0, 1] * 10, "unsupervised": [-1] * 20}.items():
         rows = [f"{name} review {number},{label}" for number, label in enumerate(labels)]
         (tmp_path / f"{name}.csv").write_text("\n".join(["text,label", *rows]))
-    with pytest.warns(jd.ResultWarning, match="label is -1 in all rows of .*unsupervised.csv"):
+    with pytest.raises(jd.Refused, match="label is -1 in all rows of .*unsupervised.csv"):
         rated_texts.table(tmp_path, text="text", rating="label")
+    texts = rated_texts.table(tmp_path, text="text", rating="label", missing=["-1"])
+    assert len(texts.texts) == 20
+
+
+def test_minus_one_is_a_class_if_each_class_has_its_own_table(tmp_path):
+    for label in (-1, 0, 1):
+        rows = [f"review {number} of {label},{label}" for number in range(10)]
+        (tmp_path / f"rated {label}.csv").write_text("\n".join(["text,label", *rows]))
+    assert len(rated_texts.table(tmp_path, text="text", rating="label").texts) == 30

@@ -11,7 +11,7 @@ from jaxdist.data.tfds_reading.arrays import HIDDEN_LABEL
 from jaxdist.data.tfds_reading.folder import Folder, make_key
 from jaxdist.errors import Refused
 from jaxdist.storage.array_cache import Arrays, load_or_create
-from jaxdist.utils import result_warnings
+from jaxdist.utils.data_versions import refuse_new_run
 
 SAMPLED_EXAMPLES = 256
 # Shards count as sorted if two labels of one shard are equal this much more often than two of different ones.
@@ -20,16 +20,15 @@ LEAST_COMPARED_LABELS = 64
 USE_LABELED_SPLIT = 'use a split with labels, such as "validation" or a part of "train"'
 
 
-def warn_of_overlap(folder: Folder, train: Any, test: Any) -> None:
-    """Warns if two splits select some of the same records."""
+def check_overlap(folder: Folder, train: Any, test: Any) -> None:
+    """Rejects two splits that select some of the same records."""
     cache = folder.cache / "overlaps" / make_key(train, test)
     shared, total = load_or_create(cache, partial(_count_overlap, folder, train, test))["counts"]
     if shared:
-        result_warnings.warn(
+        refuse_new_run(
             f"{shared:,} of the {total:,} examples in the test split {test!r} of {folder.name} are also in "
-            f"the training split {train!r}, so the test metrics will be too good; write splits that do not "
-            'overlap, such as "train[:90%]" and "train[90%:]"',
-            stacklevel=3,
+            f"the training split {train!r}",
+            'write splits that do not overlap, such as "train[:90%]" and "train[90%:]"',
         )
 
 
@@ -67,8 +66,10 @@ def check_sampled_labels(
     return np.array(labels)
 
 
-def warn_of_sorted_shards(labels: np.ndarray, shards: np.ndarray, *, name: str, mixed: int) -> None:
-    """Warns if labels within a shard agree far more often than those of different shards.
+def check_shards_are_mixed(
+    labels: np.ndarray, shards: np.ndarray, *, name: str, mixed: int
+) -> None:
+    """Rejects shards within which labels agree far more often than between them.
 
     Args:
       labels: a sample of labels.
@@ -84,11 +85,10 @@ def warn_of_sorted_shards(labels: np.ndarray, shards: np.ndarray, *, name: str, 
     if is_within.all() or not is_within.any():
         return
     if is_equal[is_within].mean() > is_equal[~is_within].mean() + SORTED_AGREEMENT:
-        result_warnings.warn(
-            f"the shards of {name} seem to be sorted by class, and a worker streams only {mixed} at a time, "
-            "so its batches have few classes; prepare the data set shuffled, as TFDS does by default, or "
-            "write a larger open_shards",
-            stacklevel=3,
+        refuse_new_run(
+            f"the shards of {name} are sorted by class, and a worker streams only {mixed} at a time, so its "
+            "batches have few classes",
+            "prepare the data set shuffled, as TFDS does by default, or write streaming=False",
         )
 
 

@@ -15,8 +15,7 @@ def check_cohort(algorithm: Algorithm, task: Task, *, is_new: bool = True) -> No
     """Rejects a stream that would train a client's weight or state on the examples of another.
 
     The stream may number the clients in another order. If clients share fewer shards, or a client has
-    several, that may be on purpose, and gets a warning. So does any mismatch in a run that is not new,
-    because a stored run must resume.
+    several, that may be on purpose. A run that is not new gets only a warning, because it must resume.
     """
     pool, stream = algorithm.bank, task.stream
     if pool is None or pool.drawn is None or not isinstance(stream, Stream) or stream.visit is None:
@@ -44,7 +43,8 @@ def check_cohort(algorithm: Algorithm, task: Task, *, is_new: bool = True) -> No
                 "jd.federated and jd.cohort the same clients and seed, and write "
                 f"visit=lambda step: cohort(step // {period})"
             )
-        if is_new and shares and (moves or len(stream.shards) >= pool.clients):
-            raise Refused(message)
-    if message:
-        warn(message, stacklevel=2)
+        if shares and (moves or len(stream.shards) >= pool.clients):
+            if is_new:
+                raise Refused(message)
+            warn(message)
+            return

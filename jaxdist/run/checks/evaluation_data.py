@@ -4,7 +4,7 @@ import contextlib
 import re
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -15,19 +15,21 @@ from jaxdist.data.checks import LABELS, check_batch, describe_non_finite
 from jaxdist.data.split_names import name_folder_split
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
+from jaxdist.processes import barriers
 from jaxdist.run.checks.task import Checked
 from jaxdist.tasks import overlap
 from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.tasks.evaluation import batched
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
-from jaxdist.utils.result_warnings import warn
 
 Arrays = dict[str, np.ndarray]
 WEIGHT = re.compile("weight|mask|valid")
 # The paths of labels. Other integers may be ids, where -1 stands for an unknown one.
 LABEL = re.compile(r"label|target|class|\b(y|\d+)$", re.IGNORECASE)
 COMPARED_SHARDS = 4096
+# Public benchmarks have a few copies on both sides, so a smaller share of an evaluation gets only a warning.
+REJECTED_SHARE = 0.01
 # These tasks compare their records when they read them.
 SELF_CHECKING = (
     "jaxdist.tasks.tables",
@@ -36,10 +38,15 @@ SELF_CHECKING = (
 )
 
 
+class Overlap(NamedTuple):
+    """How many of the compared examples of an evaluation are trained on."""
+
+    shared: int = 0
+    compared: int = 0
+
+
 def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> set[str]:
     """Checks the examples of each evaluation that are in memory, or else its first batch.
-
-    All findings are warnings, because a `measure` may handle values that the loss cannot.
 
     Args:
       task: the task.
@@ -47,33 +54,43 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
       is_private: whether no count of training examples may reach the record of the run.
 
     Returns:
-      The names of the evaluations that have got a warning of an overlap.
+      The names of the evaluations that have got a warning of a small overlap.
+
+    Raises:
+      Refused: in any process, an evaluation has hidden labels, fails `Task.check`, or is trained on.
     """
     training = name_arrays(checked.loaded)
     overlapping = set()
-    for name, evaluation in task.evaluations.items():
-        examples = _collect_examples(evaluation, checked.evaluations[name].batch)
-        rows = find_counted_rows(examples)
-        if not len(rows):
-            continue
+    with barriers.share_refusal("evaluation data"):
+        for name, evaluation in task.evaluations.items():
+            examples = _collect_examples(evaluation, checked.evaluations[name].batch)
+            rows = find_counted_rows(examples)
+            if not len(rows):
+                continue
 
-        _warn_of_hidden_labels(name, examples, rows, training)
-        try:
-            with contextlib.chdir("."):  # A check that changes the directory must not move the run.
-                _apply_check(task, examples, rows, checked.loaded)
-        except Refused as error:
-            reason = str(error).replace(" in the rows of worker 0", "")
-            warn(
-                f"the data of the evaluation {name!r} fail the check of the training data: {reason}"
-            )
+            _check_labels_are_known(name, examples, rows, training)
+            _check_like_training(name, task, examples, rows, checked.loaded)
+            if is_private or not needs_comparison(task, name):
+                continue
 
-        if is_private or not needs_comparison(task, name):
-            continue
-        if _compare_with_training(name, examples, rows, task.stream):
-            overlapping.add(name)
-        if _compare_loaders(name, evaluation, task.stream):
-            overlapping.add(name)
+            if isinstance(task.stream, SourceStream):
+                found = _compare_loaders(evaluation, task.stream)
+            else:
+                found = _compare_with_training(examples, rows, task.stream)
+            if found.shared:
+                _report_overlap(name, found)
+                overlapping.add(name)
     return overlapping
+
+
+def _report_overlap(name: str, found: Overlap) -> None:
+    if found.shared >= REJECTED_SHARE * found.compared:
+        raise Refused(
+            f"at least {found.shared:,} examples of the evaluation {name!r} are also in the training data: "
+            "expected held-out examples; remove the overlap from one of the two, or, to evaluate on training "
+            'examples, name the evaluation "train"'
+        )
+    overlap.warn_of_overlap(found.shared, name)
 
 
 def needs_comparison(task: Task, name: str) -> bool:
@@ -146,7 +163,9 @@ def find_counted_rows(examples: Arrays) -> np.ndarray:
     return np.flatnonzero(counts)
 
 
-def _warn_of_hidden_labels(name: str, examples: Arrays, rows: np.ndarray, training: Arrays) -> None:
+def _check_labels_are_known(
+    name: str, examples: Arrays, rows: np.ndarray, training: Arrays
+) -> None:
     for key, labels in examples.items():
         if (
             key not in training
@@ -157,12 +176,27 @@ def _warn_of_hidden_labels(name: str, examples: Arrays, rows: np.ndarray, traini
             continue
         # Labels of -1 and 1 are two classes.
         are_classes_from_zero = (training[key] >= 0).all() and (training[key] != 1).any()
-        if not are_classes_from_zero or (labels[rows] >= 0).any():
-            continue
-        warn(
-            f"the evaluation {name!r} has only negative values in {key!r}, as hidden labels are, and the "
-            "training data have none; use examples with labels, such as a validation split"
-        )
+        is_one_mark = np.ptp(labels[rows]) == 0 and labels[rows[0]] < 0
+        if are_classes_from_zero and is_one_mark:
+            raise Refused(
+                f"the evaluation {name!r} has only {labels[rows[0]]} in {key!r}, as hidden labels are: "
+                "expected classes from 0, as in the training data; use examples with labels, such as a "
+                f"validation split, or leave out {key!r} if the metrics do not need it"
+            )
+
+
+def _check_like_training(
+    name: str, task: Task, examples: Arrays, rows: np.ndarray, training_batch: PyTree
+) -> None:
+    try:
+        with contextlib.chdir("."):  # A check that changes the directory must not move the run.
+            _apply_check(task, examples, rows, training_batch)
+    except Refused as error:
+        reason = str(error).replace(" in the rows of worker 0", "")
+        raise Refused(
+            f"the data of the evaluation {name!r} fail the check of the training data: {reason}; if the "
+            "evaluation handles such values, write task._replace(check=lambda batch: None)"
+        ) from error
 
 
 def _apply_check(task: Task, examples: Arrays, rows: np.ndarray, training_batch: PyTree) -> None:
@@ -199,53 +233,49 @@ def _trains_on_missing_values(task: Task, training_batch: PyTree, name: str) -> 
     return bool(describe_non_finite(arrays))
 
 
-def _compare_with_training(name: str, examples: Arrays, rows: np.ndarray, stream: object) -> bool:
-    """Warns of examples that a `Stream` has too, and returns whether it has warned."""
+def _compare_with_training(examples: Arrays, rows: np.ndarray, stream: object) -> Overlap:
+    """Counts the examples that a `Stream` has too."""
     if not isinstance(stream, Stream):
-        return False
+        return Overlap()
     training = name_arrays(stream.examples)
     training_inputs = select_inputs(training)
     test_inputs = select_inputs(examples)
     if not training_inputs or len(training_inputs) != len(test_inputs):
-        return False
+        return Overlap()
     pairs = zip(training_inputs, test_inputs, strict=True)
     if all(a.__array_interface__ == b.__array_interface__ for a, b in pairs):
-        return False  # Whoever passes the very same arrays to both has made no split.
+        return Overlap()  # Whoever passes the very same arrays to both has made no split.
 
     is_trained = np.zeros(len(training_inputs[0]), bool)
     for shard in stream.shards[:COMPARED_SHARDS]:
         is_trained[shard] = True
     counted_rows = find_counted_rows(training)
-    return overlap.warn_of_equal_rows(
-        overlap.hash_rows(training_inputs, counted_rows[is_trained[counted_rows]]),
-        overlap.hash_rows(test_inputs, rows),
-        name=f"the evaluation {name!r}",
-    )
+    training_hashes = overlap.hash_rows(training_inputs, counted_rows[is_trained[counted_rows]])
+    test_hashes = overlap.hash_rows(test_inputs, rows)
+    return Overlap(overlap.count_shared_rows(training_hashes, test_hashes), len(test_hashes))
 
 
-def _compare_loaders(name: str, evaluation: Evaluation, stream: object) -> bool:
-    """Warns of examples that two DataLoaders share, and returns whether it has warned."""
-    if not isinstance(stream, SourceStream):
-        return False
+def _compare_loaders(evaluation: Evaluation, stream: SourceStream) -> Overlap:
+    """Counts the examples that two DataLoaders share."""
     for loader in loader_overlap.find_loaders(evaluation.batches):
         shared = loader_overlap.count_shared_examples(stream.loaders, loader)
-        if shared:
-            overlap.warn_of_overlap(f"at least {shared:,} examples of the evaluation {name!r}")
-            return True
-        if _compare_stored_examples(name, stream.loaders, loader):
-            return True
-    return False
+        if shared:  # The very same examples are no copies within a data set, so none is tolerated.
+            return Overlap(shared, compared=shared)
+        found = _compare_stored_examples(stream.loaders, loader)
+        if found.shared:
+            return found
+    return Overlap()
 
 
-def _compare_stored_examples(name: str, training_loaders: Sequence[Any], test_loader: Any) -> bool:
+def _compare_stored_examples(training_loaders: Sequence[Any], test_loader: Any) -> Overlap:
     """Compares loaders whose data sets show their examples without loading them."""
     # Reading a table takes seconds, and without a transform the loaded batches show an overlap anyway.
     reads_arrow = any(map(loader_overlap.has_arrow_transform, [*training_loaders, test_loader]))
     find_examples = partial(loader_overlap.find_stored_examples, reads_arrow=reads_arrow)
     test = find_examples(test_loader)
     if test is None:
-        return False
+        return Overlap()
     training = filter(None, map(find_examples, training_loaders))
     training_hashes = [row for stored in training for row in overlap.hash_rows(*stored)]
     test_hashes = overlap.hash_rows(*test)
-    return overlap.warn_of_equal_rows(training_hashes, test_hashes, name=f"the evaluation {name!r}")
+    return Overlap(overlap.count_shared_rows(training_hashes, test_hashes), len(test_hashes))

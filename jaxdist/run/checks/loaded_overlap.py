@@ -110,10 +110,10 @@ class LoadedOverlap:
             self._training_hashes.copy()
         )  # The thread that loads batches adds to them.
         is_last_comparison = not self._is_collecting
-        has_warned = overlap.warn_of_equal_rows(
-            training_hashes, self._test_hashes[name], name=f"the evaluation {name!r}"
-        )
-        if has_warned or is_last_comparison:
+        shared = overlap.count_shared_rows(training_hashes, self._test_hashes[name])
+        if shared:
+            overlap.warn_of_overlap(shared, name)
+        if shared or is_last_comparison:
             self._test_hashes[name] = []
 
     def _hash_examples(self, examples: Arrays) -> list[int]:

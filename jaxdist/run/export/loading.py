@@ -36,7 +36,7 @@ from jaxdist.run.export.model_files import (
     select_full,
 )
 from jaxdist.run.export.stored_readout import read_params
-from jaxdist.run.export.unfinished_runs import warn_if_unfinished
+from jaxdist.run.export.unfinished_runs import check_finished
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import resolve_step
 from jaxdist.run.state.saved_state import CHECKPOINTS
@@ -51,7 +51,7 @@ from jaxdist.utils.any_mesh import under_any_mesh
 def load_model(
     folder: str | os.PathLike[str],
     *,
-    step: int | Literal["best"] | None = None,
+    step: int | Literal["best", "newest"] | None = None,
     worker: int | str | None = None,
     like: ModelOrFunction[ModelT] | None = None,
 ) -> Model[ModelT]:
@@ -59,8 +59,8 @@ def load_model(
 
     Args:
       folder: a run's folder, or one that `jaxdist export RUN --to FOLDER` has written; a path or a URL.
-      step: the step of the checkpoint. None means the newest intact one, with a warning if the run has not
-        ended there. `"best"` means the best one by the metric of the run's `jd.checkpoint.Keep(best=...)`.
+      step: the step of the checkpoint. None means the last one of a finished run, and `"newest"` the newest
+        intact one of any run. `"best"` means the best by the metric of its `jd.checkpoint.Keep(best=...)`.
       worker: in a run with `Task.personal`, whose model to load, as it was evaluated: the index of a worker
         of this run or of a client, or a name in `metadata["workers"]`. None means the readout.
       like: a model of the type that `params` is to have, such as an NNX or Equinox module; it is not changed.
@@ -69,8 +69,8 @@ def load_model(
         them if a mesh is set. Random keys that are not frozen are those of `like`, or else new ones.
 
     Raises:
-      Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker; or `like`
-        has other paths, shapes or dtypes.
+      Refused: the folder has no model, no checkpoint yet, or no personal parameters of this worker; its run
+        is unfinished, and `step` is None; or `like` has other paths, shapes or dtypes.
 
     Example:
       >>> import tempfile, optax, jaxdist as jd
@@ -85,11 +85,11 @@ def load_model(
       ((1, 10), ['Dense_0', 'Dense_1'])
     """
     root = paths.folder(folder)
-    step = resolve_step(root, step)
-    model = read_model(root, step, worker)
-    loaded_models.remember(root)
+    number = None if step == "newest" else resolve_step(root, step)
+    model = read_model(root, number, worker)
     if step is None:
-        warn_if_unfinished(root, model.step)
+        check_finished(root, model.step)
+    loaded_models.remember(root)
     if like is None:
         return model
     stored = dict(zip(map(to_name, model.names), model.data, strict=True))

@@ -4,7 +4,6 @@ from pathlib import Path
 
 from jaxdist.errors import Refused
 from jaxdist.storage.stored_run import RunState, StoredRun
-from jaxdist.utils.result_warnings import warn
 
 REASONS = {
     RunState.RUNNING: "it is still running, so wait for its end for the final model",
@@ -14,11 +13,11 @@ REASONS = {
 }
 
 
-def warn_if_unfinished(folder: Path, step: int) -> None:
-    """Warns if the run in a folder has not ended at this step, that of its newest intact checkpoint."""
+def check_finished(folder: Path, step: int) -> None:
+    """Rejects a run that has not ended at this step, that of its newest intact checkpoint."""
     problem = _describe_unfinished(StoredRun.observe(folder), step)
     if problem:
-        warn(problem)
+        raise Refused(f'{problem}; to use this one, write step={step} or step="newest"')
 
 
 def find_final_step(folder: Path) -> int | None:

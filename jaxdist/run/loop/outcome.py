@@ -38,7 +38,6 @@ from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.storage.run_files import QUALITY
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import ModelT
-from jaxdist.utils.result_warnings import warn
 from jaxdist.utils.terminal import printable
 
 if TYPE_CHECKING:
@@ -54,7 +53,7 @@ class Shapes:
     model: Any = field(repr=False, compare=False)
     digest: str = field(default="", repr=False, compare=False)
     first_metrics: str = field(default="", repr=False, compare=False)
-    last_step: int = field(default=0, repr=False, compare=False)
+    is_best: bool = field(default=False, repr=False, compare=False)
 
     def check_not_overwritten(self, folder: Path, step: int, wanted: str) -> None:
         """Rejects a folder in which another run has replaced the one that has saved this step."""
@@ -101,8 +100,8 @@ class Outcome(NamedTuple, Generic[ModelT]):
     def model(self) -> ModelT:
         """The trained model, of the type that `Task.init` returns; read from the run's folder in any process.
 
-        For an object with `predict`, write `jd.load_model(outcome.folder)`. Warns if the run was stopped
-        before its end.
+        For an object with `predict`, write `jd.load_model(outcome.folder)`. Raises `jd.Refused` if the
+        run was stopped before its end, except for `best.model`.
         """
         return self._load_params(like=self.module.model if self.module else None)
 
@@ -130,7 +129,9 @@ class Outcome(NamedTuple, Generic[ModelT]):
         records = stream_metrics(folder, wanted=may_be_evaluated)
         record = next((x for x in records if x["step"] == step), {"step": step})
         record |= stored.read_extra(step).get(saved_state.EVALUATION, {})
-        module = self.module and replace(self.module, digest=_read_digest(folder, step))
+        module = self.module and replace(
+            self.module, digest=_read_digest(folder, step), is_best=True
+        )
         return self._replace(
             step=step, last=apply_late_evaluation(stored, step, record), module=module
         )
@@ -150,12 +151,12 @@ class Outcome(NamedTuple, Generic[ModelT]):
 
     def _load_params(self, like: Any) -> Any:
         folder = self._check_folder("model")
-        if not self.finished:
-            last_step = self.module.last_step if self.module else self.step
-            warn(
-                f"the run in {self.folder} was stopped after step {last_step}: its parameters are not those "
-                f"of its end; resume it by jd.train(experiment, {str(self.folder)!r})",
-                stacklevel=3,
+        is_chosen = self.module is not None and self.module.is_best
+        if not self.finished and not is_chosen:
+            raise Refused(
+                f"the run in {folder} was stopped after step {self.step}, so it has no final model; resume "
+                f"it by jd.train(experiment, {str(folder)!r}), or write "
+                f"jd.load_model({str(folder)!r}, step={self.step}).params"
             )
         return load_model(folder, step=self.step, like=like).params
 
@@ -187,8 +188,9 @@ def finish_run(
       draw: whether to draw the metrics.
     """
     folder = context.folder
+    changed_metrics = {}
     if run.is_complete:
-        _revisit_last_evaluation(run, folder, state)
+        changed_metrics = _revisit_last_evaluation(run, context, state)
     if draw and coordinator.is_first():
         _draw_metrics(run, context)
     if finished:
@@ -208,20 +210,27 @@ def finish_run(
         model=jax.tree.map(make_shape, jax.eval_shape(run.trainer.programs.readout, state)),
         digest=_read_digest(folder, step),
         first_metrics=_read_first_metrics(folder),
-        last_step=step,
     )
-    return Outcome(step, finished, last, folder, module)
+    return Outcome(step, finished, last | changed_metrics, folder, module)
 
 
-def _revisit_last_evaluation(run: PreparedRun, folder: Path, state: State) -> None:
-    """For a run that was complete already: repeats its last evaluation if that failed, or else checks it."""
+def _revisit_last_evaluation(
+    run: PreparedRun, context: RunContext, state: State
+) -> dict[str, float]:
+    """For a run that was complete already: repeats its last evaluation if that failed, or else checks it.
+
+    Returns:
+      The metrics that differ from the recorded ones.
+    """
+    folder = context.folder
     has_failed = run.extra.get(saved_state.EVALUATION) == {}
-    if has_failed and lacks_last_evaluation(run.experiment, folder):
-        metrics = run.measure(state, run.first_step, list(run.experiment.task.evaluations))
-        record_late_evaluation(folder, run.first_step, metrics)
-        add_to_last_record(folder, metrics)  # This comes last, because it marks the work as done.
-    else:
-        _warn_of_outdated_metrics(run, state)
+    if not has_failed or not lacks_last_evaluation(run.experiment, folder):
+        return _measure_changed_metrics(run, context, state)
+
+    metrics = run.measure(state, run.first_step, list(run.experiment.task.evaluations))
+    record_late_evaluation(folder, run.first_step, metrics)
+    add_to_last_record(folder, metrics)  # This comes last, because it marks the work as done.
+    return {}
 
 
 def _draw_metrics(run: PreparedRun, context: RunContext) -> None:
@@ -286,24 +295,28 @@ def _read_record_from_checkpoint(folder: Path, step: int) -> dict[str, Any]:
     return {**training_metrics, **extra.get(saved_state.EVALUATION, {}), "step": step}
 
 
-def _warn_of_outdated_metrics(run: PreparedRun, state: State) -> None:
+def _measure_changed_metrics(
+    run: PreparedRun, context: RunContext, state: State
+) -> dict[str, float]:
     """Repeats the evaluations of a finished run whose data the fingerprint does not see, as of a loader."""
     evaluations = run.experiment.task.evaluations
     names = [name for name, x in evaluations.items() if not list_examples(x.batches)]
     recorded = run.extra.get(saved_state.EVALUATION)
     if not names or not recorded or run.experiment.joint is not None:
-        return
+        return {}
 
-    changes = [
-        f"{name} was {recorded[name]:.4g} and is {value:.4g}"
+    changed = {
+        name: value
         for name, value in run.measure(state, run.first_step, names).items()
         if name in recorded and not math.isclose(value, recorded[name], rel_tol=1e-3, abs_tol=1e-5)
-    ]
-    if changes:
-        warn_in_first_process(
-            "the recorded metrics of this finished run are not those of its present test data: "
+    }
+    if changed:
+        changes = (f"{name} was {recorded[name]:.4g} and is {x:.4g}" for name, x in changed.items())
+        context.log(
+            "the present test data give other metrics than this finished run has recorded: "
             f"{', '.join(changes)}"
         )
+    return changed
 
 
 def _read_digest(folder: Path, step: int) -> str:

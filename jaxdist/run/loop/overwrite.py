@@ -22,7 +22,6 @@ from jaxdist.run.writers.base import MEMORY
 from jaxdist.storage import manifest, paths, privacy_status, retries, run_files
 from jaxdist.storage.run_files import QUALITY, RESIDUALS, SIGNED_ROUNDS, SITE_FILES
 from jaxdist.type_aliases import Log, Resume
-from jaxdist.utils.result_warnings import warn
 
 _STEP = r"\d+(\.refused-\d+|\.orbax-checkpoint-tmp.*)?|saving"
 _FILES = (
@@ -91,7 +90,7 @@ def remove_run(context: RunContext) -> None:
     if not record:
         return
 
-    _warn_of_uncounted_epsilon(folder)
+    _log_uncounted_epsilon(folder, context.log)
     saved_steps = step_folders.steps(folder / CHECKPOINTS)
     if saved_steps:
         context.log(f"overwriting the run in {folder}, which was at step {saved_steps[-1]}")
@@ -128,8 +127,8 @@ def _remove_matches(folder: Path, pattern: str) -> None:
             paths.unlink(path)
 
 
-def _warn_of_uncounted_epsilon(folder: Path) -> None:
-    """Warns if the checkpoints are the only record of what a private run has spent."""
+def _log_uncounted_epsilon(folder: Path, log: Log) -> None:
+    """Says so if the checkpoints are the only record of what a private run has spent."""
     saved_steps = manifest.list_saved_steps(folder / CHECKPOINTS)
     if not saved_steps:
         return
@@ -137,7 +136,7 @@ def _warn_of_uncounted_epsilon(folder: Path) -> None:
     extra = manifest.read_extra(folder / CHECKPOINTS / str(saved_steps[-1]))
     budget = extra.get(privacy_status.PRIVACY)
     if budget and not budget["file"]:
-        warn(
+        log(
             "the overwritten run was private and had no ledger, so what it has spent is forgotten; if "
             "anything of it was published or has guided this run, its epsilon adds to that of this run"
         )

@@ -421,6 +421,7 @@ class Tracker:
             worker_metrics.check_finite(step, finite, self.run.params, of="parameters")
         if step == self.run.experiment.steps:
             self._loss_growth.check_end(step)
+            self._lost_steps.check_end(step)
 
         self._recorder.sync()
         extra = {

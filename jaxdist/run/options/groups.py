@@ -13,7 +13,7 @@ from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
 from jaxdist.run.config.recipes import ATTRIBUTE, OPTION, Recipes, format_flags, get_recipe
 from jaxdist.run.options.defaults import is_built_in, replace_defaults
-from jaxdist.run.options.schedule import Schedule, warn_of_ignored_steps
+from jaxdist.run.options.schedule import Schedule, check_written_steps
 
 
 class _Option(NamedTuple):
@@ -120,7 +120,7 @@ def _make_group(
         group = replace_defaults(group, from_recipe)
     instance = group(**from_recipe, **written)
     if isinstance(instance, Schedule) and "steps" in written:
-        warn_of_ignored_steps(instance)
+        check_written_steps(instance)
     return instance
 
 

@@ -10,7 +10,7 @@ from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.run.options.defaults import list_changed_flags
 from jaxdist.tasks.base import Task
-from jaxdist.utils.result_warnings import warn
+from jaxdist.utils.data_versions import refuse_new_run
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -81,12 +81,12 @@ class Schedule:
         return optax.warmup_cosine_decay_schedule(0.0, peak, warmup_steps, max(1, steps), end)
 
 
-def warn_of_ignored_steps(schedule: Schedule) -> None:
-    """Is called if the user has written `steps`. Released configs have accepted their default with epochs."""
+def check_written_steps(schedule: Schedule) -> None:
+    """Rejects `epochs` together with `steps` that the user has written, although they are the default."""
     if schedule.epochs and not list_changed_flags(schedule, "steps"):
-        warn(
-            f"--steps {schedule.steps} is ignored because of --epochs {schedule.epochs:g}; to train for "
-            "these steps, write --epochs None"
+        refuse_new_run(
+            f"--steps {schedule.steps} is ignored because of --epochs {schedule.epochs:g}",
+            "leave it out, or, to train for these steps, write --epochs None",
         )
 
 

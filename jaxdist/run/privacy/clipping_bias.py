@@ -24,7 +24,7 @@ from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.checks.privacy import get_clip_norm, records_of
 from jaxdist.run.experiment import Experiment
-from jaxdist.type_aliases import Params, PyTree
+from jaxdist.type_aliases import Log, Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.worker.precision import upcast
 
@@ -36,11 +36,11 @@ LEAST_PULL = 2.0  # Less than that of two misclassified records is chance.
 LEAST_BALANCE = 0.75
 
 
-def check_intercept(trained: Params, path: str) -> bool:
-    """Whether `Task.intercept` is trained; warns if not, as when a user has replaced the task's model."""
+def check_intercept(trained: Params, path: str, log: Log) -> bool:
+    """Whether `Task.intercept` is trained. It is not if a user has replaced the task's model."""
     if path in _name_arrays(trained):
         return True
-    warn_in_first_process(
+    log(
         f"intercept={path!r} of the task is no trained array, so the bias of clipping is not checked; "
         'write the path of the last bias, or intercept=""'
     )

@@ -124,7 +124,9 @@ class PrivacyHook:
         task = self._experiment.task
         self._has_intercept = False
         if task.intercept:
-            self._has_intercept = clipping_bias.check_intercept(shapes, task.intercept)
+            self._has_intercept = clipping_bias.check_intercept(
+                shapes, task.intercept, self._context.log
+            )
         if run.origin == "init" and not is_marked_as_mean(task.loss_fn):
             model_checks.check_examples_are_separate(run.trainer, run.state, self._records)
 

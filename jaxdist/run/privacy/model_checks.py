@@ -1,5 +1,6 @@
 """Rejects a loss or an optimizer that DP-SGD would silently turn into another one."""
 
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 
@@ -12,10 +13,10 @@ from jaxdist.algorithms.base import Algorithm, depends_on_last_argument, updates
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.dp_sgd import sampling
 from jaxdist.errors import Refused
+from jaxdist.execution.checks.allowed import refuse_unless_allowed
 from jaxdist.execution.loss.model_calls import loss_arguments, wrap_loss
 from jaxdist.execution.one_model import wrap_in_mesh
 from jaxdist.execution.trainer import Trainer
-from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.run.sites.model_probe import fill_zeros
 from jaxdist.type_aliases import Params, PyTree
@@ -80,10 +81,10 @@ def check_examples_are_separate(trainer: Trainer, state: Any, records: RecordStr
         lambda state, batches: compute_in_mesh(trainer.programs.readout(state), batches)
     )
     losses = whole_array(program(state, jax.tree.map(lambda x: x[pairs], examples)))
-    _check_losses(losses)
+    _check_losses(losses, allow=trainer.spec.execution.allow)
 
 
-def _check_losses(losses: np.ndarray) -> None:
+def _check_losses(losses: np.ndarray, *, allow: Collection[str]) -> None:
     aa, bb, ab, ba, *singles = losses.astype(np.float64).reshape(6, PAIRS)
     if not np.isfinite(singles).any():
         raise Refused(
@@ -108,13 +109,10 @@ def _check_losses(losses: np.ndarray) -> None:
         )
 
     if (interaction > 0).any():
-        warn_in_first_process(
-            "the loss of a batch is not the mean of those of its records, which differential "
-            "privacy trains; mixup and batch statistics will see one record at a time, and a sum of weights "
-            "or of a mask in a denominator should become a constant"
-        )
-    elif not np.nan_to_num(losses.astype(np.float64)).any():
-        warn_in_first_process(
-            f"the loss is zero for all of {2 * PAIRS} records; differential privacy gives it one "
-            "at a time, so if it compares records, as a Cox loss does, the model will learn only noise"
+        refuse_unless_allowed(
+            "split_batch",
+            "the loss of a batch is not the mean of those of its records, which differential privacy trains: "
+            "mixup and batch statistics would see one record, and the weight of a record would cancel; write "
+            "a loss for each record and take their mean, with a constant in place of a sum of their weights",
+            allow,
         )

@@ -26,7 +26,6 @@ from jaxdist.processes.context import RunContext
 from jaxdist.run.config.config_file import Config, read_recorded
 from jaxdist.run.experiment import include_open_round, initializer, model_shapes, trainer_of
 from jaxdist.run.export.loading import read_model
-from jaxdist.run.identity import messages
 from jaxdist.run.identity.changed_settings import compare_settings, get_own_options
 from jaxdist.run.record import config_diff, run_folder
 from jaxdist.run.restore import role_migration
@@ -108,9 +107,9 @@ def inherit_state(
 ) -> tuple[State, str]:
     """The first state of a run that starts from another one, and a message for the user about its origin.
 
-    If both runs have the same config, and only `workers` and `steps` differ, the new run continues at the
-    step of the other one, with `jd.resize` if the number of workers has changed. Otherwise only the
-    parameters are copied, and the run starts at step 0.
+    If both runs have the same config, and only `workers`, `steps` and options that cannot change the result
+    differ, the new run continues at the step of the other one, with `jd.resize` if the number of workers has
+    changed. Otherwise only the parameters are copied, and the run starts at step 0.
 
     Args:
       config: the config of the new run.
@@ -134,6 +133,8 @@ def inherit_state(
         with barriers.share_refusal("other config"), _catch_config_errors(has_fallback):
             old_config = _read_other_config(config, stored, named, context.log)
             changed_options = _list_changed_options(old_config, config)
+            if changed_options - MEMBERSHIP:
+                changed_options -= _list_harmless_options(config, stored) - MEMBERSHIP
             is_same_source = config_diff.is_same_source(old_config.source, config.source)
             is_same_experiment = is_same_source and changed_options <= MEMBERSHIP
             if is_same_experiment and "workers" not in changed_options:
@@ -166,7 +167,6 @@ def inherit_state(
 
     # With the same options, a finished run is the start for an edited module or for other data.
     if not is_same_experiment or not has_steps_left:
-        _warn_of_lost_state(config, stored, changed_options - MEMBERSHIP)
         message = f"{origin}: {ONLY_PARAMETERS}"
         if is_same_experiment:
             message += f"; with more than {restored.step} steps, a new run takes the whole state"
@@ -236,18 +236,15 @@ def _init_from_stored_model(
     return state, f"from step {model.step} of {folder}: {ONLY_PARAMETERS}"
 
 
-def _warn_of_lost_state(config: Config, stored: StoredRun, options: set[str]) -> None:
-    """Warns if only options that a resumed run may change keep a new run from taking the whole state."""
-    if not coordinator.is_first() or not config_diff.is_same_source(stored.source, config.source):
-        return
+def _list_harmless_options(config: Config, stored: StoredRun) -> set[str]:
+    """The changed options that a resumed run may change too, such as `save_every`."""
+    if not config_diff.is_same_source(stored.source, config.source):
+        return set()
     settings = compare_settings(config, stored)
-    causes = [x for x in settings.differences if x.option in options]
-    if causes and not settings.open_options and all(cause.is_harmless for cause in causes):
-        warn(
-            "--init-from copies only the parameters, and the step and the optimizer start again, because "
-            f"{messages.describe(causes)}; to keep them, start a new run with the earlier value, and change "
-            "it when you resume that run"
-        )
+    if settings.open_options:
+        return set()
+    harmless = {x.option for x in settings.differences if x.is_harmless and x.option}
+    return harmless - {x.option for x in settings.differences if not x.is_harmless}
 
 
 def _read_other_config(config: Config, stored: StoredRun, named: str | None, log: Log) -> Config:

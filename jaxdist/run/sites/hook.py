@@ -19,7 +19,7 @@ from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import EarlierRun
 from jaxdist.run.sites import continued_run, input_encoding, protocol_setup, registration
-from jaxdist.run.sites.local_counts import warn_of_local_counts
+from jaxdist.run.sites.local_counts import describe_local_counts
 from jaxdist.run.sites.shared_evaluation import SharedEvaluation, prefix_pooled
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites import checks
@@ -180,6 +180,7 @@ class SiteHook:
 
     def register(self, run: PreparedRun, shapes: PyTree) -> None:
         """Records the experiment in the shared folder, or compares it with the record there."""
+        self._check_common_model(run)
         self._protocol = protocol_setup.make_protocol_config(
             run.experiment, self._joint, run.meter.examples
         )
@@ -191,6 +192,15 @@ class SiteHook:
             self._position,
             self._summaries,
         )
+
+    def _check_common_model(self, run: PreparedRun) -> None:
+        """Rejects a new training whose sites would not get one sound model. One that has begun must go on."""
+        problems = checks.list_warnings(self._joint, run.experiment.algorithm)
+        problems.append(describe_local_counts(run))
+        for problem in filter(None, problems):
+            if run.origin != "checkpoint" and self._joint.continue_at is None:
+                raise Refused(problem)
+            warn_in_first_process(problem)
 
     def move_into_run_folder(self) -> None:
         """Moves what `register` has written for this site to a run folder whose old run is removed."""
@@ -210,9 +220,6 @@ class SiteHook:
             context.log(
                 "each site has one vote, whatever its size, because the aggregator is robust"
             )
-        for warning in checks.list_warnings(joint, run.experiment.algorithm):
-            warn_in_first_process(warning)
-        warn_of_local_counts(run)
 
         self._evaluation = SharedEvaluation(run, joint, context)
         self._exchange = SiteExchange(

@@ -102,7 +102,7 @@ def write(
         recorded = fact_checks.record(joint.root, facts, keys=keys, is_member=is_member)
 
         if run.origin == "other run":
-            _warn_of_other_schedule(joint, facts, run.config.keywords)
+            _log_other_schedule(joint, facts, run.config.keywords, context.log)
         if is_initial and STOP in recorded:
             _warn_of_other_stop(recorded[STOP], facts[STOP])
         if PROBE in model_facts and joint.compare_outputs:
@@ -149,8 +149,8 @@ def _describe_optimizers(run: PreparedRun) -> dict[str, Any]:
     }
 
 
-def _warn_of_other_schedule(
-    joint: Joint, facts: Mapping[str, Any], options: Mapping[str, Any]
+def _log_other_schedule(
+    joint: Joint, facts: Mapping[str, Any], options: Mapping[str, Any], log: Log
 ) -> None:
     earlier = find_earlier_folder(joint)
     if earlier is None or options.get("restart_schedule"):
@@ -161,7 +161,7 @@ def _warn_of_other_schedule(
         advice = ""
         if "restart_schedule" in options:
             advice = "; with --restart-schedule, a continuation gets a whole schedule instead of its tail"
-        warn_in_first_process(
+        log(
             f"the optimizers have other hyperparameters than in {earlier}. If that comes from a schedule "
             f"that depends on the steps, it jumps after step {joint.continue_at:,}{advice}"
         )

@@ -9,10 +9,10 @@ import numpy as np
 import optax
 
 from jaxdist.adapter.networks import add_penalty, describe_floats, get_weight_dtype, make_network
+from jaxdist.errors import Refused
 from jaxdist.tasks.image_classification.augment import Augmentation
 from jaxdist.tasks.image_classification.decoding_jobs import IS_DECODED
 from jaxdist.type_aliases import Params
-from jaxdist.utils.result_warnings import warn
 
 
 class Classifier(NamedTuple):
@@ -88,8 +88,7 @@ def classifier(
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         scores, updates = train(params, batch[field], key)
         if scores.ndim > 1 and scores.shape[-1] <= largest_label:
-            # The user may have replaced the stream by one with fewer classes.
-            warn(
+            raise Refused(
                 f"the model returns logits of shape {scores.shape}, and the labels go from 0 to "
                 f"{largest_label}: a label without a logit gives a loss of NaN; give its last layer at "
                 f"least {largest_label + 1} outputs"

@@ -1,6 +1,7 @@
 """Folders of images with one subfolder for each class."""
 
 import os
+import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -17,10 +18,12 @@ from jaxdist.data.readers.held_out_files import mark_untested
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.image_classification.shared_images import hold_out_images
-from jaxdist.utils.data_versions import keeps_fault
+from jaxdist.utils.data_versions import keeps_fault, refuse_new_run
 from jaxdist.utils.result_warnings import warn
 
 __all__ = ["ImageFiles", "load", "load_unlabelled"]
+
+MASKS = re.compile(r"masks?|segmentations?|segmented", re.IGNORECASE)
 
 
 @dataclass(frozen=True, eq=False)
@@ -64,7 +67,7 @@ def load(
         `seg_test` and `eval` count too. A single subfolder around all these, as in an archive, is skipped.
       classes: the class names in the order of the labels. None means those of the training images, sorted.
         Needed where several computers have folders of their own, in which a class may be missing.
-        It also silences the warnings about folders that may not be classes.
+        It also permits folders that are named like test data or like masks.
       hold_out: whether a folder without test images gets a test set from its training images.
 
     Returns:
@@ -254,21 +257,20 @@ def _warn_of_unused(root: Path, splits: Mapping[str, Path], classes: Sequence[st
 
 
 def _check_splits_as_classes(root: Path) -> None:
-    """Finds classes that are named like splits, and have subfolders or are a pair like train and test."""
+    """Rejects classes named like test data that have subfolders or are a pair like train and test."""
     names = [path.name for path in _subfolders(root)]
     suspects = [name for name in names if split_names.name_folder_split(name) != "other"]
     if len(data_folders.find_split_folders(names)) < 2:
         suspects = [name for name in suspects if _subfolders(root / name)]
-    if suspects and len(names) > 1:
-        _reject_or_warn(
-            suspects,
-            f"{root}: folders that are named like splits would be classes: {list_names(suspects, 3)}; "
+    if _has_test_data(suspects) and len(names) > 1:
+        refuse_new_run(
+            f"{root}: folders that are named like splits would be classes: {list_names(suspects, 3)}",
             "arrange splits as train/cats/1.jpg and test/cats/2.jpg, or name all classes in classes=(...)",
         )
 
 
 def _check_shared_subfolders(images: ImageFiles) -> None:
-    """Finds classes that all have the same subfolders, which may be splits, masks or the real classes."""
+    """Rejects classes that all have the same subfolders, if these are splits, or if there are masks."""
     shared: set[str] = set()
     paths = (file.split("/") for file in images.files)
     for _, paths_of_class in groupby(paths, key=lambda path: path[0]):
@@ -277,23 +279,18 @@ def _check_shared_subfolders(images: ImageFiles) -> None:
             return
         shared = subfolders
 
-    _reject_or_warn(
-        shared,
-        f"{images.folder}: the classes {list_names(images.classes, 3)} all have the subfolders "
-        f"{list_names(sorted(shared), 3)}, whose images are mixed; if these are the real classes, pass a "
-        f"folder such as {images.folder / images.classes[0]}; if they are splits, arrange them as "
-        "train/cats/1.jpg and test/cats/2.jpg; if some hold masks, move those away; if you mean to mix "
-        "them, name all classes in classes=(...)",
-    )
+    if _has_test_data(shared) or any(map(MASKS.fullmatch, [*shared, *images.classes])):
+        refuse_new_run(
+            f"{images.folder}: the classes {list_names(images.classes, 3)} all have the subfolders "
+            f"{list_names(sorted(shared), 3)}, whose images are mixed",
+            f"if these are the real classes, pass a folder such as {images.folder / images.classes[0]}; if "
+            "they are splits, arrange them as train/cats/1.jpg and test/cats/2.jpg; if some hold masks, move "
+            "those away; if you mean to mix them, name all classes in classes=(...)",
+        )
 
 
-def _reject_or_warn(folders: Iterable[str], message: str) -> None:
-    """Rejects a layout in which images that are named as test data would be trained on."""
-    has_test_data = any(split_names.name_folder_split(x) in ("test", "validation") for x in folders)
-    fault = "a folder of test images is trained on"
-    if has_test_data and not keeps_fault(fault, corrected_in=4):
-        raise Refused(message)
-    _warn(message)
+def _has_test_data(folders: Iterable[str]) -> bool:
+    return any(split_names.name_folder_split(x) in ("test", "validation") for x in folders)
 
 
 def _listed(folder: Path, classes: Sequence[str] | None) -> ImageFiles:

@@ -26,7 +26,7 @@ from jaxdist.tasks.image_classification.pretrained_classifier import (
     IMAGENET,
     pretrained_classifier,
 )
-from jaxdist.tasks.image_classification.shared_images import warn_of_copies
+from jaxdist.tasks.image_classification.shared_images import list_untested
 from jaxdist.tasks.record_losses import mark_as_mean
 from jaxdist.tasks.stored_runs import support_stored_runs
 
@@ -126,7 +126,7 @@ def image_folder(
     parts = dict(data.image_files.load(folder, classes=classes, hold_out=not private))
     train = parts.pop("train")
     for part in parts.values():
-        warn_of_copies(train.folder, train.files, part.folder, part.files)
+        train = train.take(list_untested(train.folder, train.files, part.folder, part.files))
     if private:
         read = [f"{len(train.classes):,} classes: {list_names(train.classes, LISTED_CLASSES)}"]
     else:

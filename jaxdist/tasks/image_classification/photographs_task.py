@@ -100,7 +100,7 @@ def photographs(
         samples = {part: check(x, spread_rows([range(len(x))])) for part, x in sources.items()}
     names = list_class_names(sources["train"].dataset_info.features["label"])
     counts = [describe_classes(x, samples[x], names, total=len(sources[x])) for x in sources]
-    data.tfds.warn_of_overlap(name, train=train, test=test, data_dir=data_dir)
+    data.tfds.check_overlap(name, train=train, test=test, data_dir=data_dir)
 
     functions = classifier(
         model,
@@ -158,7 +158,7 @@ def _check_first_shards(
     labels = check(rows)
     mixed = batches.order.lanes // batches.order.workers
     if mixed < len(records.sizes):
-        split_checks.warn_of_sorted_shards(
+        split_checks.check_shards_are_mixed(
             labels, records.find_shards(rows), name=name, mixed=mixed
         )
     return labels

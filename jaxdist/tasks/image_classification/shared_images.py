@@ -1,4 +1,4 @@
-"""Keeps copies of an image on one side of a split, and finds them in the splits of a user."""
+"""Keeps copies of an image on one side of a split, also in the splits of a user."""
 
 import os
 from collections.abc import Sequence
@@ -7,10 +7,13 @@ from pathlib import Path
 import numpy as np
 
 from jaxdist.data import split
+from jaxdist.errors import Refused
 from jaxdist.tasks import copies
-from jaxdist.tasks.overlap import warn_of_overlap
+from jaxdist.utils.data_versions import keeps_fault
+from jaxdist.utils.result_warnings import warn
 
-# Of more test images, evenly spread ones are compared. Of more training images, only those with their names.
+# A sample decides whether all files are compared. Of more test images it has evenly spread ones, and of more
+# training images only those with their names.
 TEST_IMAGES = 1000
 TRAINING_IMAGES = 5000
 
@@ -23,26 +26,54 @@ def hold_out_images(folder: Path, files: Sequence[str], labels: np.ndarray) -> n
     )
 
 
-def warn_of_copies(
+def list_untested(
     train_folder: Path, train_files: Sequence[str], test_folder: Path, test_files: Sequence[str]
-) -> None:
-    """Warns of test files with the content of a training file."""
+) -> np.ndarray:
+    """The indices of the training files that are no copies of test files.
+
+    Raises:
+      Refused: all of them are copies.
+    """
+    rows = np.arange(len(train_files))
+    train_sample, test_sample = _draw_samples(train_files, test_files)
+    if not _mark_copies(train_folder, train_sample, test_folder, test_sample).any():
+        return rows
+
+    is_copy = _mark_copies(train_folder, train_files, test_folder, test_files)
+    example = train_folder / train_files[is_copy.argmax()]
+    found = f"{is_copy.sum():,} training images, such as {example}, are copies of test images"
+    if keeps_fault(found, corrected_in=4):
+        return rows
+    if is_copy.all():
+        raise Refused(
+            f"all {found}: give other test images, or none, so that training images are held out"
+        )
+    warn(f"{found}, and are left out")
+    return rows[~is_copy]
+
+
+def _draw_samples(
+    train_files: Sequence[str], test_files: Sequence[str]
+) -> tuple[Sequence[str], Sequence[str]]:
     test_files = test_files[:: 1 + len(test_files) // TEST_IMAGES]
     if len(train_files) > TRAINING_IMAGES:
         tested = set(test_files)
         names = set(map(os.path.basename, test_files))
         train_files = [file for file in train_files if os.path.basename(file) in names]
         train_files = sorted(train_files, key=lambda file: file not in tested)[:TRAINING_IMAGES]
+    return train_files, test_files
 
-    paths = [train_folder / file for file in train_files] + [
-        test_folder / file for file in test_files
-    ]
-    originals = copies.find_equal_files(paths)
-    rows = range(len(train_files), len(paths))
+
+def _mark_copies(
+    train_folder: Path, train_files: Sequence[str], test_folder: Path, test_files: Sequence[str]
+) -> np.ndarray:
+    """Marks the training files with the content of a test file."""
+    paths = [test_folder / file for file in test_files]
+    paths += [train_folder / file for file in train_files]
+    originals = copies.find_equal_files(paths)[len(test_files) :]
+    tested = np.unique(originals[originals < len(test_files)]).tolist()
     # Failed downloads are equal too, but are left out of both sets.
-    shared = [paths[i] for i in rows if originals[i] < len(train_files) and _is_readable(paths[i])]
-    if shared:
-        warn_of_overlap(f"at least {len(shared):,} test images, such as {min(shared)},")
+    return np.isin(originals, [index for index in tested if _is_readable(paths[index])])
 
 
 def _is_readable(file: Path) -> bool:

@@ -71,7 +71,7 @@ def tfds_images(
     """
     folder = Folder(data.tfds.find(name, data_dir=data_dir), name)
     examples = [_load_images(folder, part, label=label) for part in (train, test)]
-    split_checks.warn_of_overlap(folder, train, test)
+    split_checks.check_overlap(folder, train, test)
     task = images(
         *examples,
         workers=workers,

@@ -129,7 +129,7 @@ def generation(
         else:
             load = partial(data.photographs.load, name or "", data_dir=data_dir)
             parts = {"train": load(train), "test": load(test)}
-            data.tfds.warn_of_overlap(name or "", train=train, test=test, data_dir=data_dir)
+            data.tfds.check_overlap(name or "", train=train, test=test, data_dir=data_dir)
         images = _photographs(parts, workers, batch_size, test_batch_size, side, seed)
     shape = images.shape
     if model == "gan":

@@ -24,6 +24,7 @@ from jaxdist.tasks.language_modeling.file_split import TEST_ROWS, Split, split_f
 from jaxdist.tasks.language_modeling.row_stream import Arrays, Rows, digest_of
 from jaxdist.tasks.language_modeling.sources import Files, Source
 from jaxdist.tasks.language_modeling.special_tokens import Special
+from jaxdist.utils.data_versions import refuse_new_run
 from jaxdist.utils.result_warnings import warn
 
 
@@ -82,7 +83,7 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
     if unused := sum(windows.unused for windows in groups):
         lines.append(f"{unused:,} tokens at the ends of files fill no row, and are not used")
     trained = [shard for windows in groups for shard in windows.shards]
-    lines += _warn_of_zeros(trained)
+    _check_filled(trained)
     if how.held_out is None:
         held = [
             _unseen(x, indices, trained) for x, indices in zip(groups, held_indices, strict=True)
@@ -90,7 +91,7 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
     else:
         windows = _windows(how.held_out, how, is_trained=False)
         _training_size(windows, how)
-        lines += _warn_of_zeros(windows.shards)
+        _check_filled(windows.shards)
         held = [_unseen(windows, range(windows.size), trained)]
     lines += report_copies(sum(copies for _, copies in held), "files", how)
     test = [rows for rows, _ in held]
@@ -102,16 +103,14 @@ def _windows(files: Any, how: Reading, *, is_trained: bool = True) -> shards.Win
     return shards.Windows(opened, context=how.context, vocabulary=how.vocabulary)
 
 
-def _warn_of_zeros(files: Sequence[shards.Shard]) -> list[str]:
+def _check_filled(files: Sequence[shards.Shard]) -> None:
     names = [shard.name for shard in files if shards.has_unfilled_block(shard)]
-    if not names:
-        return []
-    message = (
-        f"{list_names(names, 3)}: {shards.BLOCK_TOKENS:,} or more tokens in a row are zero, as in a file "
-        "that was allocated and not filled; unless they are padding, write it again"
-    )
-    warn(message)
-    return [message]
+    if names:
+        refuse_new_run(
+            f"{list_names(names, 3)}: {shards.BLOCK_TOKENS:,} or more tokens in a row are zero, as in a file "
+            "that was allocated and not filled",
+            "write it again, without padding, because every token is learned",
+        )
 
 
 def _split_shards(windows: shards.Windows, how: Reading) -> tuple[Rows, Sequence[int]]:
@@ -180,7 +179,7 @@ def of_text(source: Source | None, how: Reading) -> Corpus:
         held, copies = tokens.unseen(given, 0, whole)
         has_plain_text = not given.remarks or not whole.remarks
         if has_plain_text:
-            overlap.warn_of_equal_passages(whole.tokens, held.tokens, name=other.name)
+            overlap.check_passages(whole.tokens, held.tokens, name=other.name)
         lines.append(f"held out: {other.name}, {len(given.tokens):,} {unit}")
         test = _rows(held, windows(name, held).size, locate, separators)
     elif split is None:

@@ -12,7 +12,7 @@ from jaxdist.models.pretrained.tokenizer_settings import plain
 from jaxdist.tasks.language_modeling import chat_templates, special_tokens
 from jaxdist.tasks.language_modeling.language_models import Lora, has_adapter
 from jaxdist.type_aliases import Params
-from jaxdist.utils.result_warnings import warn
+from jaxdist.utils.data_versions import refuse_new_run
 
 
 def added(
@@ -47,17 +47,26 @@ def added(
 def remarks(
     adapter: Lora, closing: Sequence[int], model: Any, params: Params, tokenizer: Any
 ) -> list[str]:
-    """Log messages that name the trained embeddings, and the closing tokens that may need training."""
+    """Log messages that name the trained embeddings, and the closing tokens that may need training.
+
+    Raises:
+      Refused: the model cannot learn to write a closing token.
+    """
     if not adapter.rank or not isinstance(model, GPT | Llama) or params is None:
         return []
     base, matrices = (params["base"], params["lora"]) if has_adapter(params) else (params, {})
     trained = {*adapter.tokens}.union(*lora.rows(matrices).values())
     table = base.get("output_embedding", base["token_embedding"])
-    untrained = [
-        tokenizer.id_to_token(x)
-        for x in closing
-        if x not in trained and (x not in special_tokens.stops(model) or _is_repeated(table, x))
-    ]
+    frozen = [x for x in closing if x not in trained]
+    unlearnable = [tokenizer.id_to_token(x) for x in frozen if _is_repeated(table, x)]
+    if unlearnable:
+        refuse_new_run(
+            f"answers end with {' or '.join(unlearnable)}, whose embedding equals that of another token, and "
+            "LoRA freezes the embeddings",
+            f"so that the model learns to stop, write lora_tokens={unlearnable!r}",
+        )
+
+    untrained = [tokenizer.id_to_token(x) for x in frozen if x not in special_tokens.stops(model)]
     lines = []
     if names := [tokenizer.id_to_token(x) for x in sorted(trained)]:
         lines.append(f"LoRA also trains the embeddings of {list_names(names, 10)}")
@@ -66,7 +75,6 @@ def remarks(
             f"answers end with {' or '.join(untrained)}, which the model may never have learned, and LoRA "
             f"freezes the embeddings; so that the model learns to stop, write lora_tokens={untrained!r}"
         )
-        warn(lines[-1])
     return lines
 
 

@@ -19,7 +19,7 @@ from jaxdist.tasks.class_counts import describe_classes
 from jaxdist.tasks.image_classification.classifier import classifier
 from jaxdist.tasks.image_classification.images_task import Split, shards_of
 from jaxdist.tasks.image_classification.pretrained_classifier import pretrained_classifier
-from jaxdist.tasks.image_classification.shared_images import hold_out_images, warn_of_copies
+from jaxdist.tasks.image_classification.shared_images import hold_out_images, list_untested
 from jaxdist.tasks.object_detection.average_precision import average_precision, check_installed
 from jaxdist.tasks.object_detection.coco import BoxedFiles
 from jaxdist.tasks.object_detection.detection_loss import detection_loss, mirrored
@@ -228,7 +228,7 @@ def own_images(
         paths = [train.folder / file for file in train.files]
         is_untested = mark_untested(paths, (test.folder / file for file in test.files))
         train = train.take(np.flatnonzero(is_untested))
-        warn_of_copies(train.folder, train.files, test.folder, test.files)
+        train = train.take(list_untested(train.folder, train.files, test.folder, test.files))
         return train, test
     held_out = hold_out_images(train.folder, train.files, train.kinds())
     held_out = np.isin(train.files, np.array(train.files)[held_out])  # some are listed twice

@@ -169,7 +169,7 @@ def table(
     ratings = [part._replace(columns={rating: _column(part, rating)}) for part in sheets]
     joined = _joined(ratings, Locale(decimal), missing)
     cells = joined.columns[rating]
-    file_checks.warn_of_hidden_labels(sheets, cells, name=rating)
+    file_checks.check_hidden_labels(sheets, cells, name=rating)
     kept = np.array([bool(x) for x in every]) & ~cells.missing()
     codes = np.zeros(len(every), np.int32) if branches is None else branches.values
     kept &= codes >= 0

@@ -150,11 +150,13 @@ def load(
     held_out = None if test is None else joined.file >= for_training
     if held_out is not None:
         held_out_checks.check_rows(joined, name, held_out)
-    file_checks.warn_of_hidden_labels(sheets[:for_training], cells, name=name)
+    file_checks.check_hidden_labels(sheets[:for_training], cells, name=name)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
     strata = strata_of(cells)
     if held_out is None:
         held_out = hold_out_rows([*inputs.values()], strata, branches, seed=seed)
+    elif test is not source or sheets[0].path:  # Whoever passes one frame twice wants no split.
+        strata = np.where(held_out_checks.mark_tested_rows(joined, held_out), -1, strata)
     mine = shares(branches, strata, held_out, workers=workers, seed=seed)
     train = np.concatenate(mine.train)
     not_shareable = _describe_undeclared(joined.columns, name, options)
@@ -177,7 +179,6 @@ def load(
         return loaded._replace(not_shareable=not_shareable)
     predicted = labels.label(name, common.units.get(name, ""), [site["label"] for site in sites])
     columns, notes = _fitted(sites, common, options)
-    notes += _note_identifiers(columns, inputs, options)
     notes += _note_numeric_categories(source, columns, options)
     if without := int(cells.missing().sum()):
         notes.append(f"rows without {name} are left out: {without:,}")
@@ -211,7 +212,7 @@ def load(
         mine,
         sites,
         notes,
-        [*lines],
+        [*lines, *_note_identifiers(columns, inputs, options)],
         label_values,
         not_shareable=not_shareable,
         unit_checksums=common.unit_checksums,

@@ -21,6 +21,7 @@ from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.persons import Persons, group_rows, identify_persons
 from jaxdist.tasks.tables.summary import shown
 from jaxdist.tasks.tables.workers import Shares
+from jaxdist.utils.data_versions import refuse_new_run
 
 
 class DeclaredTable(NamedTuple):
@@ -78,7 +79,7 @@ def load(
     size = f"{len(files):,} rows"
     if person is None:
         unit = _describe_row(sheets[:for_training])
-        notes += _find_equal_tables(sheets[:for_training], every)
+        _check_tables_differ(sheets[:for_training], every)
     else:
         unit = f"person (all rows with the same {person.name})"
         # Test rows need no person. If they have one, it reveals an overlap with the training rows.
@@ -91,7 +92,11 @@ def load(
         size += f"{person.rows} rows of each in a step"
         shared = np.intersect1d(test_owners, owners[persons.rows[persons.starts]])
         if len(shared):
-            notes.append(f"persons with both training and test rows: {len(shared):,}")
+            refuse_new_run(
+                f"persons with both training and test rows: {len(shared):,}",
+                "the test metrics have no noise, so give each person to one side; to evaluate on these rows "
+                f"all the same, remove the column {person.name} from the test table",
+            )
 
     dataset = Dataset(
         columns._replace(style=Locale(options.decimal or ".", options.day_first)),
@@ -149,7 +154,7 @@ def _describe_row(sheets: Sequence[Sheet]) -> str:
     return "row" if most == 1 else f"copy of a row (this run reads a row up to {most} times)"
 
 
-def _find_equal_tables(sheets: Sequence[Sheet], encoded: np.ndarray) -> Iterator[str]:
+def _check_tables_differ(sheets: Sequence[Sheet], encoded: np.ndarray) -> None:
     names: dict[bytes, str] = {}
     start = 0
     for sheet in sheets if len(sheets) > 1 else ():
@@ -157,9 +162,9 @@ def _find_equal_tables(sheets: Sequence[Sheet], encoded: np.ndarray) -> Iterator
             np.ascontiguousarray(encoded[start : start + sheet.rows]).data
         ).digest()
         if digest in names and sheet.rows > 1:
-            yield (
-                f"{sheet.name} repeats the rows of {names[digest]}, and an epsilon would hold only for one "
-                "copy; leave it out, or name the person in the schema, as in patient = {person = true}"
+            refuse_new_run(
+                f"{sheet.name} repeats the rows of {names[digest]}, and an epsilon holds only for one copy",
+                "leave it out, or name the person in the schema, as in patient = {person = true}",
             )
             return
         names[digest] = sheet.name

@@ -104,7 +104,7 @@ def _compute_outputs(model: Model, rows: Any) -> np.ndarray:
     for sheet in table_files.read(rows, names, keep_empty_rows=True):
         missing_heads = predicting.missing_branches(model, sheet.name, sheet.columns)
         if missing_heads:
-            warn(f"{missing_heads}; write jd.load_model(RUN, worker=...) for one head")
+            raise Refused(f"{missing_heads}; write jd.load_model(RUN, worker=...) for one head")
         sheet_outputs, remarks = predicting.predicted(model, columns, sheet)
         outputs += sheet_outputs
         problems += [(sheet, row, remark) for row, remark in enumerate(remarks) if remark]

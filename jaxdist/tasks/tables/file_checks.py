@@ -8,11 +8,12 @@ from jaxdist.data.readers import data_folders
 from jaxdist.data.readers.cells import Cells
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder
+from jaxdist.utils.data_versions import refuse_new_run
 from jaxdist.utils.result_warnings import warn
 
 
-def warn_of_hidden_labels(sheets: Sequence[Sheet], labels: Cells, *, name: str) -> None:
-    """Warns of tables whose labels are all -1, if the others have several labels and no negative one."""
+def check_hidden_labels(sheets: Sequence[Sheet], labels: Cells, *, name: str) -> None:
+    """Rejects tables whose labels are all -1, if another has several labels, and none a negative one."""
     values = labels.values
     placeholder = -1
     if labels.kind == "text":
@@ -33,10 +34,13 @@ def warn_of_hidden_labels(sheets: Sequence[Sheet], labels: Cells, *, name: str) 
         return
 
     others = np.unique(np.concatenate(labeled))
-    if len(others) > 1 and others[0] >= 0 and placeholder not in others:
-        warn(
-            f"{name} is -1 in all rows of {list_names(hidden, 3)} and in no other training row, so the model "
-            "learns -1 as a label; if it marks hidden labels, leave these rows out"
+    # If each class has a file of its own, -1 is one of them.
+    has_mixed_table = any(len(np.unique(part)) > 1 for part in labeled)
+    if has_mixed_table and others[0] >= 0 and placeholder not in others:
+        refuse_new_run(
+            f"{name} is -1 in all rows of {list_names(hidden, 3)} and in no other training row, as hidden "
+            "labels are",
+            'write missing=["-1"] to leave these rows out; if -1 is a class, put all rows into one table',
         )
 
 

@@ -7,13 +7,13 @@ import numpy as np
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, same_name
 from jaxdist.errors import Refused
-from jaxdist.tasks import overlap
+from jaxdist.tasks import copies, overlap
 from jaxdist.tasks.tables.joined import Joined
 from jaxdist.tasks.tables.label import Label
+from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
 USE_LABELS = "give test rows with their labels, or none, so that training rows are held out"
-FEWEST_FOR_CONSTANT = 10  # Fewer test rows may have one label by chance.
 
 
 def check_label_column(sheets: Sequence[Sheet], label: str) -> None:
@@ -29,17 +29,38 @@ def check_label_column(sheets: Sequence[Sheet], label: str) -> None:
 
 
 def check_rows(joined: Joined, label: str, is_test: np.ndarray) -> None:
-    """Rejects test rows without any label, and warns of those that are training rows."""
+    """Rejects test rows without any label."""
     if joined.columns[label].missing()[is_test].all():
         raise Refused(f"{label} is empty in all test rows: {USE_LABELS}")
+
+
+def mark_tested_rows(joined: Joined, is_test: np.ndarray) -> np.ndarray:
+    """Marks the training rows that equal a test row, if there are more than chance explains.
+
+    Raises:
+      Refused: that holds for all training rows.
+    """
     columns = [cells.values for cells in joined.columns.values()]
     train = overlap.hash_rows(columns, np.flatnonzero(~is_test))
     test = overlap.hash_rows(columns, np.flatnonzero(is_test))
-    overlap.warn_of_equal_rows(train, test, name="the test table")
+    if not overlap.count_shared_rows(train, test):
+        return np.zeros_like(is_test)
+
+    originals = copies.find_equal_rows(columns, len(is_test))
+    is_tested = ~is_test & np.isin(originals, originals[is_test])
+    found = f"{np.count_nonzero(is_tested):,} training rows are also in the test table"
+    if keeps_fault(found, corrected_in=4):
+        return np.zeros_like(is_test)
+    if (is_tested | is_test).all():
+        raise Refused(
+            f"all {found}: give other test rows, or none, so that training rows are held out"
+        )
+    warn(f"{found}, and are left out")
+    return is_tested
 
 
 def check_targets(joined: Joined, label: Label, targets: np.ndarray, rows: np.ndarray) -> None:
-    """Checks that the labels of the test `rows` are neither unknown classes nor a placeholder."""
+    """Checks that the labels of the test `rows` are classes of the training rows."""
     unknown = rows[targets[rows] < 0] if label.classes else rows[:0]
     if len(unknown):
         problem = (
@@ -49,5 +70,3 @@ def check_targets(joined: Joined, label: Label, targets: np.ndarray, rows: np.nd
         if len(unknown) == len(rows):
             raise Refused(f"{problem}, as if the labels were hidden: {USE_LABELS}")
         warn(f"{problem}; the evaluation leaves them out")
-    elif len(rows) >= FEWEST_FOR_CONSTANT and np.ptp(targets[rows]) == 0:
-        warn(f"{label.name} is the same in all test rows; if it is a placeholder, {USE_LABELS}")

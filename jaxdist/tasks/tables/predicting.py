@@ -12,10 +12,10 @@ from jaxdist.data.readers import table_files
 from jaxdist.data.readers.cells import Cells, plain, spelling
 from jaxdist.data.readers.sheet import Sheet, finder
 from jaxdist.data.readers.type_inference import Locale, as_names, without_marks
+from jaxdist.errors import Refused
 from jaxdist.tasks.tables.columns import FARTHEST, Columns
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.workers import FILE
-from jaxdist.utils.result_warnings import warn
 
 BATCH = 256
 FRACTION = re.compile(r"-?\d+e-\d+")
@@ -72,7 +72,7 @@ def predictions(
     made = []
     for read in table_files.read(rows, names, encoding=encoding, sheet=sheet):
         if missing := missing_branches(model, read.name, read.columns):
-            warn(f"{missing}; write jd.load_model(RUN, worker=...) for one head", stacklevel=2)
+            raise Refused(f"{missing}; write jd.load_model(RUN, worker=...) for one head")
         outputs, remarks = predicted(model, columns, read)
         pairs = zip(label.predictions(outputs), remarks, strict=True)
         made += [row | ({"problem": remark} if remark else {}) for row, remark in pairs]

@@ -117,7 +117,7 @@ def params_of(run, config, step):
 
 def model_of(folder):
     """What `jd.load_model` reads: of each parameter its shape, its sum and the sum of its squares."""
-    model = jd.load_model(folder)
+    model = jd.load_model(folder, step="newest")
     # NumPy and JAX round a sum of bfloat16 numbers differently.
     params = jax.tree.map(lambda x: np.asarray(x, np.float64), model.params)
     flat = jax.tree_util.tree_leaves_with_path(params)

@@ -20,8 +20,7 @@ from jaxdist.run.config.recorded_options import Options, convert
 from jaxdist.storage.metric_records import MEASURED
 
 WITHOUT_FINGERPRINT = "bf92eb5", "357d14c", "b5f7793"
-pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
-pytestmark += [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
+pytestmark = [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
 
 
 @pytest.fixture(autouse=True)
@@ -49,10 +48,10 @@ def test_metrics_and_weights_open_without_the_config(name):
     restored = jd.checkpoint.restore(f"{name}/checkpoints")
     assert restored.step == restored.state["step"] == STEP
     if Path(name, "model").exists():
-        assert jd.load_model(name).step == STEP
+        assert jd.load_model(name, step="newest").step == STEP
     else:
         with pytest.raises(jd.Refused, match=r"--config FILE .* jd\.checkpoint\.restore"):
-            jd.load_model(name)
+            jd.load_model(name, step="newest")
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -25,9 +25,7 @@ from stored_runs import (
 
 import jaxdist as jd
 
-# Since release 0.5.0 a checkpoint tells that its run is unfinished, which these runs are.
-pytestmark = [pytest.mark.filterwarnings("ignore:the model of .* has no later intact checkpoint")]
-pytestmark += [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
+pytestmark = [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
 
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
@@ -83,7 +81,7 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
     model, _ = unpack(release, "exported", tmp_path)
     assert_same(expected(release)["table"]["end"], model_of(model))
     rows = [{"income": 9.5, "colour": "red"}, {"income": 2, "colour": "blue"}]
-    predicted = jd.data.tables.predictions(jd.load_model(model), rows)
+    predicted = jd.data.tables.predictions(jd.load_model(model, step="newest"), rows)
     assert [row["defaulted"] for row in predicted] == ["yes", "no"]
 
 

@@ -262,17 +262,17 @@ def test_another_test_loader_does_not_get_the_old_metrics():
     jd.train(with_test_loader(3), "run")
     with pytest.raises(jd.Refused, match="the data of the evaluations"):
         jd.train(with_test_loader(2), "run")
-    jd.train(with_test_loader(3), "run")
-    with pytest.warns(jd.ResultWarning, match="present test data: test/error was"):
-        jd.train(with_test_loader(3, later=2), "run")
+    old = jd.train(with_test_loader(3), "run").last["test/error"]
+    new = jd.train(with_test_loader(3, later=2), "run").last["test/error"]
+    assert new != old
+    assert new == pytest.approx(jd.train(with_test_loader(3, later=2), "fresh").last["test/error"])
 
 
 @pytest.mark.slow
 def test_a_bad_test_example_costs_no_training():
     with pytest.raises(OSError, match="truncated image"):
         jd.train(with_test_loader(3, fails=True), "run")
-    with pytest.warns(jd.ResultWarning, match="is that of step 4 of 8"):
-        assert jd.load_model("run").step == 4
+    assert jd.load_model("run", step="newest").step == 4
     assert jd.train(with_test_loader(3), "run").last["step"] == 8
 
 
@@ -417,10 +417,12 @@ def test_a_finished_run_says_that_large_evaluation_data_are_only_sampled(monkeyp
 
 
 @pytest.mark.slow
-def test_a_harmless_option_that_keeps_a_new_run_from_the_whole_state_is_named():
+def test_a_harmless_option_does_not_keep_a_new_run_from_the_whole_state(capsys):
+    config = CONFIG.replace("epochs: int = 1", "steps: int = 4").replace("4 * epochs", "steps")
+    Path("config.py").write_text(config)
     assert train() == 0
-    with pytest.warns(jd.ResultWarning, match="only the parameters.*--save-every was 2 and is 3"):
-        assert train("--init-from run --save-every 3", folder="second") == 0
+    assert train("--init-from run --save-every 3 --steps 8", folder="second") == 0
+    assert "copied the whole state" in capsys.readouterr().out
 
 
 @pytest.mark.slow

@@ -143,8 +143,9 @@ def test_a_ledger_outlasts_the_run_and_protects_it():
         return make_experiment(privacy=jd.DPSGD(epsilon=2, delta=1e-5, clip_norm=1, **options))
 
     jd.train(private(), RUN)
-    with pytest.warns(jd.ResultWarning, match="had no ledger"):
-        jd.train(private(ledger="ledger"), RUN, resume="overwrite")
+    lines = []
+    jd.train(private(ledger="ledger"), RUN, resume="overwrite", log=lines.append)
+    assert any("had no ledger" in line for line in lines)
     before = read_files(RUN), Path("ledger").read_bytes()
     with pytest.raises(jd.Refused, match="has spent epsilon"):
         jd.train(private(ledger="ledger"), RUN, resume="overwrite")

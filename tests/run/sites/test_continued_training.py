@@ -153,10 +153,7 @@ def test_another_delay_starts_from_the_global_model(tmp_path, before, after):
 
     old = tmp_path / "old"
     model = train_run(old, 0, make_algorithm(0.1, before), 8, sites=1)
-    with (
-        pytest.warns(jd.ResultWarning, match="other hyperparameters"),
-        pytest.warns(jd.ResultWarning, match="loses up to a period"),
-    ):
+    with pytest.warns(jd.ResultWarning, match="loses up to a period"):
         continued = train_run(
             tmp_path / "new", 0, make_algorithm(0.0, after), 16, sites=1, earlier=old, continue_at=8
         )
@@ -186,10 +183,7 @@ def test_a_new_injected_learning_rate_replaces_that_of_the_checkpoint(tmp_path):
     sgd = optax.inject_hyperparams(optax.sgd)
     old = tmp_path / "old"
     train_run(old, 0, diloco(sgd(0.1)), 4, sites=1)
-    with pytest.warns(jd.ResultWarning, match="other hyperparameters"):
-        model = train_run(
-            tmp_path / "new", 0, diloco(sgd(0.3)), 8, sites=1, earlier=old, continue_at=4
-        )
+    model = train_run(tmp_path / "new", 0, diloco(sgd(0.3)), 8, sites=1, earlier=old, continue_at=4)
     expected = reference((4, range(4)), (8, range(4)), rate=lambda step: 0.1 if step < 4 else 0.3)
     assert_all_close([model], expected)
 
@@ -320,24 +314,21 @@ def test_a_schedule_that_replaces_a_constant_counts_all_steps(tmp_path):
     old = tmp_path / "old"
     train_run(old, 0, diloco(optax.sgd(0.1)), 4, sites=1)
     inner = optax.sgd(optax.linear_schedule(0.2, 0.0, 20))
-    with pytest.warns(jd.ResultWarning, match="other hyperparameters"):
-        model = train_run(
-            tmp_path / "new", 0, diloco(inner), 8, sites=1, earlier=old, continue_at=4
-        )
+    model = train_run(tmp_path / "new", 0, diloco(inner), 8, sites=1, earlier=old, continue_at=4)
     rounds = (4, range(4)), (8, range(4))
     assert_all_close(
         [model], reference(*rounds, rate=lambda step: 0.1 if step < 4 else 0.2 - step / 100)
     )
 
 
-def test_a_schedule_that_grows_with_the_steps_gets_a_warning(tmp_path):
+def test_a_schedule_that_grows_with_the_steps_is_named(tmp_path, capsys):
     def train(folder, steps, **origin):
         inner = optax.sgd(optax.cosine_decay_schedule(0.1, steps))
         train_run(tmp_path / folder, 0, diloco(inner), steps, sites=1, **origin)
 
     train("old", 8)
-    with pytest.warns(jd.ResultWarning, match="it jumps after step 8"):
-        train("new", 12, earlier=tmp_path / "old", continue_at=8)
+    train("new", 12, earlier=tmp_path / "old", continue_at=8, verbose=True)
+    assert "it jumps after step 8" in capsys.readouterr().out
 
 
 def test_a_table_keeps_its_encoding_from_one_site_to_two_and_back(tmp_path):

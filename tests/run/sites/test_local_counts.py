@@ -1,4 +1,4 @@
-"""A site names the mutable integers that will differ between the sites."""
+"""A new site rejects mutable integers that will differ between the sites."""
 
 import jax.numpy as jnp
 import numpy as np
@@ -9,7 +9,7 @@ import jaxdist as jd
 
 
 @pytest.mark.medium
-def test_only_integers_that_follow_the_data_get_a_warning(tmp_path, standard_promotion):
+def test_only_integers_that_follow_the_data_are_rejected(tmp_path, standard_promotion):
     def loss(model, x, key):
         counts = model["counts"]
         updates = {
@@ -34,5 +34,19 @@ def test_only_integers_that_follow_the_data_get_a_warning(tmp_path, standard_pro
         writers=(),
         joint=jd.Joint(tmp_path / "shared", site=0, sites=1),
     )
-    with pytest.warns(jd.ResultWarning, match=r"integers \['counts/positives'\] depend.*float32"):
+    with pytest.raises(jd.Refused, match=r"integers \['counts/positives'\] depend.*float32"):
+        jd.train(experiment, tmp_path / "run", verbose=False)
+    assert not (tmp_path / "shared" / "joint.json").exists()
+
+
+@pytest.mark.medium
+def test_a_median_of_two_sites_is_rejected(tmp_path, standard_promotion):
+    experiment = jd.Experiment(
+        algorithm=jd.diloco(optax.sgd(0.1), optax.sgd(1.0), period=2, reducer=jd.robust.median()),
+        task=jd.tasks.digits(2),
+        steps=2,
+        workers=2,
+        joint=jd.Joint(tmp_path / "shared", site=0, sites=2),
+    )
+    with pytest.raises(jd.Refused, match="withstands no faulty site among 2"):
         jd.train(experiment, tmp_path / "run", verbose=False)

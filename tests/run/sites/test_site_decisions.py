@@ -134,27 +134,27 @@ def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
 
 @pytest.mark.essential_first
 @pytest.mark.parametrize("fault", ["leaves", "has new examples", "has no finite metric"])
-@pytest.mark.filterwarnings("ignore:.*the (data of the )?evaluation")
+@pytest.mark.filterwarnings("ignore:.*the evaluation")
 @pytest.mark.filterwarnings("ignore:the sites vote on when to stop")
 def test_the_decisions_follow_the_others_if_a_site_cannot_evaluate_as_before(tmp_path, fault):
-    def train(number, steps, deadline=100, target=3):
+    def train(number, steps, deadline=100, target=3, resume="auto"):
         examples = np.full(10, np.nan if number and "finite" in fault else target, np.float32)
         task = {
-            "evaluations": {"valid": jd.tasks.evaluation.mean(errors, examples, better="lower")}
+            "evaluations": {"valid": jd.tasks.evaluation.mean(errors, examples, better="lower")},
+            "check": lambda batch: None,
         }
         stop = jd.early_stopping("valid/loss", patience=2)
         keep = jd.checkpoint.Keep(1, best="valid/loss")
         joint = {"share_metrics": True, "deadline_seconds": deadline}
-        return site(
-            tmp_path, number, task=task, steps=steps, joint=joint, stop=stop, keep=keep
-        ).step
+        options = {"joint": joint, "stop": stop, "keep": keep, "resume": resume}
+        return site(tmp_path, number, task=task, steps=steps, **options).step
 
     if fault == "leaves":  # Alone, the model of site 0 keeps moving towards 1.5.
         both(partial(train, steps=2))
         assert train(0, 8, deadline=0) == 8
     elif fault == "has new examples":
         both(partial(train, steps=2, target=1))
-        assert both(partial(train, steps=8, target=9)) == [8, 8]
+        assert both(partial(train, steps=8, target=9, resume="force")) == [8, 8]
     else:
         assert both(partial(train, steps=20)) == [12, 12]
     assert jd.load_model(tmp_path / "0", step="best").step == 8
@@ -264,7 +264,6 @@ def keys_in(value):
 
 
 @pytest.mark.essential
-@pytest.mark.filterwarnings("ignore:.* are also in the training data")
 def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, monkeypatch):
     """The tables are small, and have labels that look like classes, and an optimizer that holds the loss."""
     files = {}

@@ -160,11 +160,10 @@ def test_a_folder_of_test_images_is_trained_on_only_if_the_classes_are_named(fol
         assert image_files.load(tmp_path)["train"].classes == classes
 
 
-def test_classes_that_look_like_splits_get_a_warning_unless_they_are_named(tmp_path):
+def test_a_class_may_have_the_word_train_in_its_name(tmp_path):
     classes = "bus/day", "freight_train/day"
     write(tmp_path, **dict.fromkeys(classes, 5))
-    with pytest.warns(jd.ResultWarning, match="named like splits would be classes"):
-        found = image_files.load(tmp_path)["train"].classes
+    found = image_files.load(tmp_path)["train"].classes
     assert found == sorted(name.split("/")[0] for name in classes)
     assert image_files.load(tmp_path, classes=found)["train"].classes == found
 
@@ -207,18 +206,24 @@ def test_the_only_class_or_split_is_not_skipped(tmp_path):
         (".", ["images", "segmentations"], ["001.A", "002.B"]),
     ],
 )
-def test_classes_with_the_same_subfolders_get_a_warning_unless_they_are_named(
+def test_classes_with_the_same_subfolders_and_masks_are_rejected_unless_they_are_named(
     split, classes, subfolders, tmp_path
 ):
     for name in classes:
         write(tmp_path / split / name, **dict.fromkeys(subfolders, 5))
-    with pytest.warns(jd.ResultWarning, match=f"all have the subfolders {', '.join(subfolders)},"):
-        found = image_files.load(tmp_path)["train"]
-    assert names(found) == names(image_files.load(tmp_path, classes=classes)["train"])
+    with pytest.raises(jd.Refused, match=f"all have the subfolders {', '.join(subfolders)},"):
+        image_files.load(tmp_path)
+    assert image_files.load(tmp_path, classes=classes)["train"].classes == classes
 
 
 @pytest.mark.parametrize(
-    "folders", ["a/images b/images", "a/2023 a/2024 b/2024 b/2025", "a/x a/y b/x b/y c"]
+    "folders",
+    [
+        "a/images b/images",
+        "a/2023 a/2024 b/2024 b/2025",
+        "a/x a/y b/x b/y c",
+        "a/day a/night b/day b/night",
+    ],
 )
 def test_other_subfolders_of_classes_get_no_warning(folders, tmp_path):
     image_files.load(write(tmp_path, **dict.fromkeys(folders.split(), 5)))
@@ -231,7 +236,7 @@ def test_a_misspelled_class_of_a_split_is_rejected_whatever_the_split_is_called(
         image_files.load(tmp_path)
 
 
-@pytest.mark.filterwarnings("ignore:at least . test images", "ignore:.*have a copy")
+@pytest.mark.filterwarnings("ignore:.*copies of test images", "ignore:.*have a copy")
 def test_a_run_of_an_earlier_release_keeps_its_split(tmp_path):
     write(tmp_path / "train", cats=5, dogs=5)
     (tmp_path / "eval" / "cats").mkdir(parents=True)

@@ -83,13 +83,13 @@ def test_a_run_resumes_with_an_empty_file_in_place_of_a_deleted_damaged_one(fold
 @pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.* is left out", "ignore:.* count as wrong")
 @pytest.mark.parametrize("outputs", [1, 2])
-def test_a_model_with_fewer_logits_than_classes_is_warned_of(folder, tmp_path, outputs):
+def test_a_model_with_fewer_logits_than_classes_is_rejected(folder, tmp_path, outputs):
     model = jd.models.MLP(features=(outputs,))
     for classes, task in {
         3: task_of(folder, model=model),
         10: jd.tasks.digits(2, model=model),
     }.items():
-        with pytest.raises(jd.ResultWarning, match=f"at least {classes} outputs"):
+        with pytest.raises(jd.Refused, match=f"at least {classes} outputs"):
             train(task, tmp_path / "run", steps=2)
 
 

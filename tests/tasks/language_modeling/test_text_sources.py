@@ -59,5 +59,5 @@ def test_a_held_out_part_of_the_training_text_gets_a_warning(tmp_path):
     jd.tasks.text(2, file=tmp_path, held_out=tmp_path, context=16)
 
     (tmp_path / "train.txt").write_text(text)
-    with pytest.warns(jd.ResultWarning, match=r"11 of 11 sampled passages of .*valid.txt"):
+    with pytest.raises(jd.Refused, match=r"11 of 11 sampled passages of .*valid.txt"):
         jd.tasks.text(2, file=tmp_path, held_out=tmp_path, context=16)

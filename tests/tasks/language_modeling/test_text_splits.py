@@ -185,7 +185,7 @@ def test_a_shard_that_was_not_filled_gets_a_warning(option, hole, tmp_path):
     tokens[hole] = 0
     np.save(tmp_path / "unfilled.npy", tokens)
     files = {"tokens": tmp_path / "full.npy", option: tmp_path / "unfilled.npy"}
-    with pytest.warns(jd.ResultWarning, match="unfilled.npy: .* are zero"):
+    with pytest.raises(jd.Refused, match="unfilled.npy: .* are zero"):
         jd.tasks.text(1, model=MODEL, context=8, **files)
 
 

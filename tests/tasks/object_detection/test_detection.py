@@ -123,7 +123,6 @@ def test_missing_or_contradictory_arguments_are_rejected(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:at least 2 test images")
 def test_each_box_counts_the_same_in_the_batch_of_any_worker(tmp_path):
     for i in range(2):
         Image.new("RGB", (48, 48), (90 * i,) * 3).save(tmp_path / f"{i}.png")
@@ -138,8 +137,14 @@ def test_each_box_counts_the_same_in_the_batch_of_any_worker(tmp_path):
     }
     file = tmp_path / "boxes.json"
     file.write_text(json.dumps(content))
+    Image.new("RGB", (48, 48), "red").save(tmp_path / "red.png")
+    test = tmp_path / "test.json"
+    image = {**content["images"][0], "file_name": "red.png"}
+    test.write_text(
+        json.dumps({**content, "images": [image], "annotations": content["annotations"][:1]})
+    )
     task = jd.tasks.detection(
-        tmp_path, file, test_annotations=file, workers=2, batch_size=1, side=64, mirror=False
+        tmp_path, file, test_annotations=test, workers=2, batch_size=1, side=64, mirror=False
     )
     batch, params = task.stream.batch(0), task.init(jax.random.key(0))
     together = {name: x.reshape(1, 2, *x.shape[2:]) for name, x in batch.items()}

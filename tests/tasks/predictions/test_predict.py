@@ -387,7 +387,7 @@ def test_the_commands_predict_each_row_by_its_branch_s_head(tmp_path, standard_p
         ("no", False),
         ("yes", True),
     ]
-    with pytest.warns(UserWarning, match="each branch has its own head"):
+    with pytest.raises(jd.Refused, match="each branch has its own head"):
         jd.data.tables.predictions(model, {"x": 0})
     assert main(["export", run, "--worker", "south", "--to", str(tmp_path / "south")]) == 0
     south = jd.tasks.predict_file(jd.load_model(tmp_path / "south"), july)

@@ -168,11 +168,11 @@ def test_a_number_is_predicted_in_its_unit_and_has_no_probabilities(tmp_path):
         ("Kunde", 1000 + np.arange(200)),
     ],
 )
-def test_an_identifier_gets_a_warning_that_names_the_fix(name, values):
+@pytest.mark.filterwarnings("ignore:customer no has too many different texts")
+def test_an_identifier_is_named_in_the_log(name, values):
     frame = make_frame().assign(**{name: values})
-    with pytest.warns(jd.ResultWarning, match=rf"an identifier.*drop=\['{name}'\]"):
-        jd.tasks.table(frame, label="ill")
-    jd.tasks.table(frame, label="ill", drop=[name])
+    assert f"write drop=['{name}']" in jd.tasks.table(frame, label="ill").read[-1]
+    assert "identifier" not in jd.tasks.table(frame, label="ill", drop=[name]).read[-1]
 
 
 def test_the_formula_of_a_gas_is_no_identifier():

@@ -14,9 +14,9 @@ def read_tables(folder, **tables):
 
 
 @pytest.mark.parametrize("classes", [(0, 1), ("cat", "dog")])
-def test_a_training_table_with_hidden_labels_gets_a_warning(tmp_path, classes):
+def test_a_training_table_with_hidden_labels_is_rejected(tmp_path, classes):
     labeled = [f"{x},{classes[x % 2]}" for x in range(40)]
-    with pytest.warns(jd.ResultWarning, match="y is -1 in all rows of b.csv"):
+    with pytest.raises(jd.Refused, match="y is -1 in all rows of b.csv"):
         read_tables(tmp_path, a=labeled, b=[f"{x},-1" for x in range(20)])
 
 

@@ -23,10 +23,6 @@ from jaxdist.run.sites import input_encoding
 from jaxdist.sites.folder import presence, summaries
 from jaxdist.sites.folder.shared_folder import Shared
 
-# Many tests pass a table as its own test rows, so that all its rows are trained on.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:.*also in the training data", "ignore:.*in all test rows"
-)
 AGES = [np.random.default_rng(job).normal(40 + 30 * job, 15, 40).round() for job in range(3)]
 
 
