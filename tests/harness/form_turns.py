@@ -1,4 +1,4 @@
-"""Leaves each case of a test one form of the call, by turns, so that `.ci/run` takes no longer than with one."""
+"""Leaves each case one form of the call, by turns, so that `.ci/run` takes no longer than with one."""
 
 import zlib
 
