@@ -93,7 +93,10 @@ class Replayer:
         self._state = state
         self._batch = batch
         self._is_spread = bool(state_sharding.model_axes(mesh))
-        self._select = jax.jit(partial(_select_arguments, spec, mesh))
+        self._select = jax.jit(partial(_call_in_worker, spec, mesh, _drop_frozen))
+        self._compute_in_worker = jax.jit(
+            partial(_call_in_worker, spec, mesh, partial(_compute_gradient, spec, is_mapped=True))
+        )
         self._compute_gradient = jax.jit(partial(_compute_gradient, spec))
 
     def find_diverged_worker(self) -> int | None:
@@ -101,7 +104,7 @@ class Replayer:
         for worker in range(self._spec.workers):
             check_worker(worker, self._spec.workers)
             with without_nan_checks(), self._on_devices_of_worker(worker) as arguments:
-                (loss, _), gradient = self._compute_silently(*arguments)
+                (loss, _), gradient = self._compute_silently(worker, *arguments)
                 if not _is_finite((loss, gradient)):
                     return worker
         return None
@@ -112,12 +115,14 @@ class Replayer:
         with without_nan_checks(), self._on_devices_of_worker(worker) as (weights, inputs, key):
             if calls_eagerly:
                 _call_eagerly(self._spec, weights, inputs, key)
-            (loss, aux), gradient = self._compute_silently(weights, inputs, key)
+            (loss, aux), gradient = self._compute_silently(worker, weights, inputs, key)
             cause = ""
             if not _is_finite((loss, gradient)):
                 # A plan for the whole batch is traced already, and so has fewer lines of code to name.
                 cause = _find_cause(self._spec, weights, inputs._replace(parts=None), key)
-                cause = cause or _find_cause(self._spec, weights, inputs, key) or UNSEEN
+                if not cause and not self._needs_worker_map(inputs):
+                    cause = _find_cause(self._spec, weights, inputs, key)
+                cause = cause or UNSEEN
 
         model = inputs.layout.join(*weights, inputs.mutable) if inputs.layout else weights.trained
         return Replay(
@@ -132,9 +137,17 @@ class Replayer:
             cause=cause,
         )
 
-    def _compute_silently(self, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
+    def _compute_silently(
+        self, worker: int, weights: Weights, inputs: Inputs, key: jax.Array
+    ) -> Any:
         with silence_loss(), ignore_warnings():
+            if self._needs_worker_map(inputs):
+                return self._compute_in_worker(self._state, self._batch, worker)
             return self._compute_gradient(weights, inputs, key)
+
+    def _needs_worker_map(self, inputs: Inputs) -> bool:
+        """A plan for the whole batch is traced in that map, and its types have the mesh of the map."""
+        return self._is_spread and inputs.parts is not None and inputs.parts.plan is not None
 
     @contextlib.contextmanager
     def _on_devices_of_worker(self, worker: int) -> Iterator[tuple[Weights, Inputs, jax.Array]]:
@@ -195,20 +208,31 @@ def _ignore_format(original: Callable[..., str]) -> Callable[..., str]:
     return lambda tracer, specification: original(tracer, "")
 
 
-def _select_arguments(
-    spec: StepSpec, mesh: Mesh, state: State, batch: PyTree, worker: jax.Array
-) -> tuple[Params, Inputs, jax.Array]:
-    """The trained weights, the inputs and the key that the step gives to the loss of a worker."""
+def _call_in_worker(
+    spec: StepSpec,
+    mesh: Mesh,
+    function: Callable[..., Any],
+    state: State,
+    batch: PyTree,
+    worker: jax.Array,
+) -> Any:
+    """Calls a function with the weights, the inputs and the key that the step gives to a worker's loss."""
 
-    def make_arguments(state: State, batch: PyTree) -> Any:
+    def call(state: State, batch: PyTree) -> Any:
         weights, inputs, key, _ = step.prepare_loss(spec, state, batch, step.step_key(spec, state))
         inputs = passes.add_parts(spec, state, weights, inputs, key, step.find_active(spec, state))
-        return workers.vary((weights.trained, inputs, key))
+        return workers.vary(function(weights, inputs, key))
 
     if spec.axes.has_global_batches:
         batch = split_among_workers(spec, constrain_to_layout(spec, batch))
-    over_workers = program.make_worker_map(spec, mesh)(make_arguments, (program.STATE_AXES, 0), 0)
+    over_workers = program.make_worker_map(spec, mesh)(call, (program.STATE_AXES, 0), 0)
     return jax.tree.map(lambda x: x[worker], over_workers(state, batch))
+
+
+def _drop_frozen(
+    weights: Weights, inputs: Inputs, key: jax.Array
+) -> tuple[Params, Inputs, jax.Array]:
+    return weights.trained, inputs, key
 
 
 def _move_to_default_device(array: jax.Array) -> jax.Array:
@@ -219,8 +243,11 @@ def _move_to_default_device(array: jax.Array) -> jax.Array:
     return jnp.asarray(np.asarray(array))
 
 
-def _compute_gradient(spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array) -> Any:
-    (loss, aux), gradient = spec.loss.unmapped_gradient(weights, inputs, key)
+def _compute_gradient(
+    spec: StepSpec, weights: Weights, inputs: Inputs, key: jax.Array, *, is_mapped: bool = False
+) -> Any:
+    differentiate = spec.loss.gradient if is_mapped else spec.loss.unmapped_gradient
+    (loss, aux), gradient = differentiate(weights, inputs, key)
     later = passes.compute_later_results(
         spec, aux, (weights, inputs, key), None, communicates=False
     )
