@@ -69,7 +69,10 @@ def plant(mutation, checkout, tests, *, seconds):
 
 
 def main(options, folder):
-    sample = dict(enumerate(draw.draw(options.count, seed=options.seed, subtle=options.subtle), 1))
+    drawn = draw.draw(
+        options.count, seed=options.seed, subtle=options.subtle, patterns=options.files
+    )
+    sample = dict(enumerate(drawn, 1))
     sample = {number: sample[number] for number in options.only or sample}
     durations = json.loads((options.record / "durations.json").read_text())
     files = {mutation.file for mutation in sample.values()}

@@ -85,10 +85,14 @@ def list_mutations(file):
     return collector.mutations
 
 
-def draw(count, *, seed, subtle):
-    """So many of all mutations of the core, each with the same probability."""
+def draw(count, *, seed, subtle, patterns=None):
+    """So many of all mutations of the core or of some files, each with the same probability."""
     package = ROOT / "jaxdist"
-    files = {x.relative_to(package).as_posix() for pattern in CORE for x in package.glob(pattern)}
+    files = {
+        x.relative_to(package).as_posix()
+        for pattern in patterns or CORE
+        for x in package.glob(pattern)
+    }
     mutations = [x for file in sorted(files - DATA_SETS) for x in list_mutations(file)]
     if subtle:
         mutations = [x for x in mutations if x.operator not in COARSE]

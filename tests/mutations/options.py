@@ -14,6 +14,12 @@ def parse():
     add("--seed", type=int, default=0, help="chooses the sample")
     add("--count", type=int, default=60, help="how many faults to plant")
     add("--subtle", action="store_true", help="leave out the operators that mostly crash")
+    add(
+        "--files",
+        nargs="+",
+        metavar="GLOB",
+        help="of the package, in place of the core: 'data/*.py'",
+    )
     add("--seconds", type=float, default=120, help="how long the tests of one fault may take")
     add("--only", type=int, nargs="+", metavar="NUMBER", help="repeat these faults of the sample")
     options = parser.parse_args()
