@@ -15,6 +15,7 @@ from jaxdist.execution.loss import declared_metrics
 from jaxdist.tasks import binary_metrics, evaluation_labels, pooling
 from jaxdist.tasks.base import Direction, Evaluation, Pooling
 from jaxdist.tasks.evaluation_labels import check_keys
+from jaxdist.tasks.uneven_batches import call_padded
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import is_count
 
@@ -66,7 +67,7 @@ def mean(
         check_keys("mean", examples, weight)
 
     def measure(params: Params, batch: PyTree, key: jax.Array) -> PyTree:
-        values = function(params, batch)
+        values = call_padded(function, params, batch)
         if not isinstance(values, Mapping):
             kind = "an array" if isinstance(values, jax.Array) else f"a {type(values).__name__}"
             raise Refused(
@@ -267,7 +268,7 @@ def binary(
 
     def measure(params: Params, batch: PyTree, key: jax.Array) -> PyTree:
         rows, owners = batch
-        scores = logits(params, rows)
+        scores = call_padded(logits, params, rows)
         if jnp.shape(scores) != rows[label].shape:
             raise Refused(
                 f"the function given to evaluation.binary returned shape {jnp.shape(scores)}: expected one "
