@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import numpy as np
 
 from jaxdist.utils.data_versions import refuse_new_run
-from jaxdist.utils.result_warnings import warn
 
 # Of a larger set, a random sample is compared.
 COMPARED_ROWS = 200_000
@@ -92,11 +91,3 @@ def check_passages(train: np.ndarray, test: np.ndarray, *, name: str) -> None:
             f"at least {shared} of {passages} sampled passages of {name} are also in the training data",
             "remove them from one of the two, or leave out held_out=, so that a part of the text is held out",
         )
-
-
-def warn_of_overlap(shared: int, name: str) -> None:
-    """Warns that some examples of an evaluation are trained on."""
-    warn(
-        f"at least {shared:,} examples of the evaluation {name!r} are also in the training data, so the "
-        "test metrics will be too good; remove the overlap from one of the two"
-    )

@@ -145,6 +145,24 @@ def grain_batching() -> Any:
 
 
 @_optional(
+    "_shard_options of grain.DataLoader",
+    consequence="A loader that gives a run only one shard of the data is not rejected.",
+)
+def grain_shard_options() -> Any:
+    """Returns a function that gives the `ShardOptions` of a Grain `DataLoader`."""
+    import grain
+
+    def get_options(loader: Any) -> Any:
+        return loader._shard_options
+
+    sampler = grain.samplers.IndexSampler(1, grain.sharding.NoSharding())
+    get_options(
+        grain.DataLoader(data_source=grain.sources.RangeDataSource(0, 1, 1), sampler=sampler)
+    )
+    return get_options
+
+
+@_optional(
     "_sync_lookup_bucket_layout of gcsfs",
     consequence="Zonal buckets, in which checkpoints are not safe, are not recognized.",
 )

@@ -105,3 +105,15 @@ def test_a_run_resumes_without_reading_the_earlier_batches(tmp_path, monkeypatch
     reads = train(40)
     assert not {*reads} & {*range(10, 150)}
     assert [line["loss"] for line in runs.lines(tmp_path)] == [2.5 + 5 * step for step in range(40)]
+
+
+def test_loaders_must_have_all_shards_of_the_data():
+    def make_loader(index):
+        sampler = grain.samplers.IndexSampler(8, grain.sharding.ShardOptions(index, 2))
+        batch = grain.transforms.Batch(4)
+        return grain.DataLoader(data_source=range(8), sampler=sampler, operations=[batch])
+
+    with pytest.raises(jd.Refused, match="only 1 of 2 shards"):
+        jd.data.from_grain(make_loader(0))
+    stream = jd.data.from_grain([make_loader(0), make_loader(1)])
+    assert sorted(stream.batch(0).ravel()) == [*range(8)]

@@ -31,6 +31,7 @@ PRIVATE = {
         "grain._src.python.dataset.transformations.batch:BatchMapDataset",
         "_batch_fn",
     ),
+    "grain_shard_options": ("grain:DataLoader", "_shard_options"),
     "is_zonal": ("gcsfs.extended_gcsfs", "ExtendedGcsFileSystem"),
     "muon": ("optax.contrib", "_muon"),
     "cudnn_attention": ("jax._src.cudnn", "fused_attention_stablehlo"),

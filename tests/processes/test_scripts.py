@@ -11,7 +11,6 @@ import jaxdist as jd
 from jaxdist.processes import coordinator
 
 warnings.simplefilter("error", UserWarning)
-warnings.filterwarnings("ignore", ".* are also in the training data")  # The small config has no others.
 coordinator.join()
 exec(open(CONFIG).read())
 outcome = jd.train(experiment(steps=4), FOLDER)

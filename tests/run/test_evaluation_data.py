@@ -12,7 +12,6 @@ from jaxdist.run.checks.evaluation_data import check_evaluation_data
 from jaxdist.run.checks.task import check_start
 from jaxdist.run.experiment import trainer_of
 
-# Other tests ignore the warning of an overlap.
 pytestmark = pytest.mark.filterwarnings("error::jaxdist.ResultWarning")
 
 
@@ -195,10 +194,20 @@ def train_on_loader(folder, training_rows, test_rows, *, steps_per_call=1):
 
 @pytest.mark.medium
 @pytest.mark.parametrize("steps_per_call", [1, 2])
-def test_examples_that_any_two_loaders_share_get_one_warning(tmp_path, steps_per_call):
+def test_examples_that_any_two_loaders_share_are_rejected_at_the_first_evaluation(
+    tmp_path, steps_per_call
+):
     rows = np.random.default_rng(0).normal(size=(200, 3000)).astype(np.float32)
-    with pytest.warns(jd.ResultWarning, match="at least 20 examples of the evaluation") as caught:
+    with pytest.raises(jd.Refused, match="at least 20 examples of the evaluation"):
         train_on_loader(tmp_path, rows[:160], rows[140:], steps_per_call=steps_per_call)
+    assert jd.checkpoint.steps(tmp_path / "checkpoints") == [12]
+
+
+@pytest.mark.medium
+def test_a_few_examples_that_two_loaders_share_get_one_warning(tmp_path):
+    rows = np.random.default_rng(0).normal(size=(2300, 30)).astype(np.float32)
+    with pytest.warns(jd.ResultWarning, match="at least 20 examples of the evaluation") as caught:
+        train_on_loader(tmp_path, rows[:160], rows[140:])
     assert len(caught) == 1
 
 

@@ -345,3 +345,47 @@ def test_a_prediction_gives_each_worker_the_batch_of_one_of_the_config(has_mesh)
         return jd.predict_scaling(experiment, target="v5e:4x4", workers=[2, 16])
 
     assert predict(make_global) == predict(make_simulated)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("algorithm", "form"), [(ALL_REDUCE, {}), (DILOCO, {**DATA, "workers": 2})]
+)
+def test_a_model_on_explicit_axes_is_evaluated_on_any_number_of_examples(algorithm, form, tmp_path):
+    def score(params, batch):
+        hidden = jnp.dot(batch["x"], params["up"], out_sharding=P("data", "model"))
+        return jnp.dot(hidden, params["down"], out_sharding=P("data")).sum(-1)
+
+    test = {"x": EXAMPLES[:19] + 1, "label": np.arange(19) % 2}
+    evaluations = {
+        "mean": jd.tasks.evaluation.mean(lambda *x: {"score": score(*x)}, test, batch_size=16),
+        "binary": jd.tasks.evaluation.binary(score, test),
+    }
+    with jax.set_mesh(make_mesh(TWO_AXES, AxisType.Explicit)):
+        experiment = make_experiment(algorithm, typed_loss, place, **form)
+        task = experiment.task._replace(evaluations=evaluations)
+        outcome = jd.train(dataclasses.replace(experiment, task=task), tmp_path, verbose=False)
+
+    params = jax.device_get(outcome.params)
+    scores = (test["x"] @ params["up"] @ params["down"]).sum(-1)
+    log_losses = np.logaddexp(0, np.where(test["label"], -scores, scores))
+    np.testing.assert_allclose(outcome.last["mean/score"], scores.mean(), rtol=1e-5)
+    np.testing.assert_allclose(outcome.last["binary/log_loss"], log_losses.mean(), rtol=1e-5)
+
+
+@pytest.mark.parametrize("kind", ["class", "iterable", "iterable with workers"])
+def test_a_wrapper_does_not_hide_the_axis_of_workers_of_a_stream(kind, tmp_path):
+    sharded = jd.data.Stream(EXAMPLES, jd.data.split.iid(96, 4, seed=0), batch_size=6)
+
+    class Scaled:
+        def batch(self, step):
+            return 2 * sharded.batch(step)
+
+    workers = 4 if "workers" in kind else None
+    stream = (
+        Scaled() if kind == "class" else jd.data.from_iterable(sharded.iterate(), workers=workers)
+    )
+    task = jd.tasks.Task(init=lambda key: PARAMS, loss_fn=summed_loss, stream=stream)
+    experiment = jd.Experiment(algorithm=ALL_REDUCE, task=task, steps=1, workers=workers)
+    with pytest.raises(jd.Refused, match=r"shape \(4, 6, 8\), as a stream with an axis of workers"):
+        jd.train(experiment, tmp_path, verbose=False)

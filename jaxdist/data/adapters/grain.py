@@ -1,7 +1,9 @@
 """Streams from Grain: by index for a MapDataset, otherwise by the state of the iterator."""
 
+from collections.abc import Sequence
 from typing import Any
 
+from jaxdist.data.adapters.loader_checks import lacks_parts
 from jaxdist.data.adapters.reading import Reader
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, list_sources
 from jaxdist.errors import Refused
@@ -44,7 +46,26 @@ def from_grain(source: Any, *, workers: int | None = None) -> SourceStream:
     """
     sources = list_sources(source, workers, name=NAME)
     reads = [_read(each) for each in sources.each]
+    _check_shards(sources.each)
     return SourceStream(reads, parts=sources.parts, is_global=sources.is_global, name=NAME)
+
+
+def _check_shards(datasets: Sequence[Any]) -> None:
+    """Rejects DataLoaders that have `ShardOptions`, but not one for each shard."""
+    import grain
+
+    if not all(isinstance(x, grain.DataLoader) for x in datasets):
+        return
+    if (get_options := compat.grain_shard_options()) is None:
+        return
+    options = [*map(get_options, datasets)]
+    indices = {x.shard_index for x in options}
+    if lacks_parts(indices, options[0].shard_count):
+        raise Refused(
+            f"{NAME}: the ShardOptions give this run only {len(indices)} of {options[0].shard_count} shards "
+            "of the data; write grain.sharding.NoSharding(), or pass a list with one loader for each shard "
+            "and no workers=; to train on one part, give the loader a source that has only this part"
+        )
 
 
 def _read(dataset: Any) -> Read:

@@ -3,7 +3,7 @@
 import itertools
 import random
 import sys
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Collection, Iterator, Sequence, Sized
 from typing import Any
 
 import jax
@@ -30,14 +30,18 @@ def check_ranks(loaders: Sequence[Any]) -> None:
 
     parts = samplers[0].num_replicas
     ranks = {sampler.rank for sampler in samplers}
-    # With `process_local`, the other processes have the other ranks.
-    processes = jax.process_count() if jax.distributed.is_initialized() else 1
-    if len(ranks) * processes < parts:
+    if lacks_parts(ranks, parts):
         raise Refused(
             f"the {type(samplers[0]).__name__} gives this run only {len(ranks)} of {parts} parts of the data "
             "in each epoch; write shuffle=True in place of the sampler, or pass a list with one loader for "
             "each rank and no workers=; to train on one part, use a torch.utils.data.Subset"
         )
+
+
+def lacks_parts(ranks: Collection[int], parts: int) -> bool:
+    """Whether a run misses parts of the data. With `process_local`, other processes have other ranks."""
+    processes = jax.process_count() if jax.distributed.is_initialized() else 1
+    return len(ranks) * processes < parts
 
 
 def warn_of_short_batch(loader: Any, *, workers: int, is_only: bool) -> None:

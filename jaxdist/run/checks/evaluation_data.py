@@ -22,6 +22,7 @@ from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.tasks.evaluation import batched
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
+from jaxdist.utils.result_warnings import warn
 
 Arrays = dict[str, np.ndarray]
 WEIGHT = re.compile("weight|mask|valid")
@@ -78,19 +79,23 @@ def check_evaluation_data(task: Task, checked: Checked, *, is_private: bool) -> 
             else:
                 found = _compare_with_training(examples, rows, task.stream)
             if found.shared:
-                _report_overlap(name, found)
+                report_overlap(name, found)
                 overlapping.add(name)
     return overlapping
 
 
-def _report_overlap(name: str, found: Overlap) -> None:
+def report_overlap(name: str, found: Overlap) -> None:
+    """Rejects an evaluation whose examples are trained on, or warns if only a few of them are."""
     if found.shared >= REJECTED_SHARE * found.compared:
         raise Refused(
             f"at least {found.shared:,} examples of the evaluation {name!r} are also in the training data: "
             "expected held-out examples; remove the overlap from one of the two, or, to evaluate on training "
             'examples, name the evaluation "train"'
         )
-    overlap.warn_of_overlap(found.shared, name)
+    warn(
+        f"at least {found.shared:,} examples of the evaluation {name!r} are also in the training data, so "
+        "the test metrics will be too good; remove the overlap from one of the two"
+    )
 
 
 def needs_comparison(task: Task, name: str) -> bool:

@@ -50,6 +50,7 @@ class LoadedOverlap:
         self._distinct_hashes: set[int] = set()
         self._pending_hashes: list[int] = []
         self._test_hashes: dict[str, list[int]] = {}
+        self._all_test_hashes: dict[str, set[int]] = {}
 
     def add(self, calls: Sequence[tuple[range, PyTree]]) -> None:
         """Notes a result of `batch_loading.batches_of`."""
@@ -61,7 +62,7 @@ class LoadedOverlap:
             self._take_whole_windows()
 
     def watch_evaluations(self) -> dict[str, Evaluation]:
-        """Returns the task's evaluations, which warn after a pass over examples that were trained on."""
+        """Returns the task's evaluations, which report after a pass the examples that were trained on."""
         evaluations = dict(self._evaluations)
         for name in self._watched:
             batches = partial(self._read_and_compare, name)
@@ -106,13 +107,17 @@ class LoadedOverlap:
 
         if is_first_pass:
             self._test_hashes[name] = overlap.drop_repeated_rows(hashes)
+            self._all_test_hashes[name] = set(hashes)
         training_hashes = (
             self._training_hashes.copy()
         )  # The thread that loads batches adds to them.
         is_last_comparison = not self._is_collecting
         shared = overlap.count_shared_rows(training_hashes, self._test_hashes[name])
-        if shared:
-            overlap.warn_of_overlap(shared, name)
+        found = evaluation_data.Overlap(shared, len(self._test_hashes[name]))
+        # Whoever trains on nothing but the examples of an evaluation has made no split.
+        has_split = not set(training_hashes) <= self._all_test_hashes[name]
+        if shared and has_split:
+            evaluation_data.report_overlap(name, found)
         if shared or is_last_comparison:
             self._test_hashes[name] = []
 

@@ -12,15 +12,20 @@ import jax
 
 from jaxdist.adapter.split_model import get_trained_part
 from jaxdist.data.adapters.source_stream import SourceStream
+from jaxdist.data.batches import join_batch
 from jaxdist.data.checks import check_batch, check_examples
 from jaxdist.data.example_axes import (
     resolve_axes,
 )
+from jaxdist.data.global_streams import DividedBatches
+from jaxdist.data.served_batches import is_from_workers_stream
 from jaxdist.errors import Refused
 from jaxdist.execution.checks import arguments as checks
+from jaxdist.execution.checks.allowed import refuse_unless_allowed
 from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.loss.signatures import check_loss_signature
 from jaxdist.execution.loss.worker_traces import trace_before_state
+from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.sharding.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
@@ -118,6 +123,7 @@ def check_start(
         only = local_only(task.stream, trainer)
         loaded = task.stream.batch(0, **only)
         _check_batch_axes(task.stream, trainer.spec.execution.batch_axes, loaded)
+        _check_no_second_axis(task.stream, loaded, trainer.spec.execution)
         # A loss may mask values that are not finite. With privacy, no error would show that it does not.
         default_check = check_batch if trainer.spec.loss.is_private else check_examples
         (task.check or default_check)(loaded)
@@ -146,6 +152,21 @@ def _check_batch_axes(stream: Any, batch_axes: PyTree, batch: PyTree) -> None:
         raise Refused(
             f"the stream has batch_axes={stream.batch_axes!r}, and jd.Execution has {batch_axes!r}: expected "
             "the same; give it to both jd.Execution and jd.data.from_iterable or jd.data.from_torch"
+        )
+
+
+def _check_no_second_axis(stream: Any, batch: PyTree, execution: Execution) -> None:
+    """Rejects a stream that divides the batches of another, which have an axis of workers already."""
+    if not isinstance(stream, DividedBatches | SourceStream) or execution.batch_axes != 0:
+        return
+    given = join_batch(batch)
+    if is_from_workers_stream(given, leading=0):
+        refuse_unless_allowed(
+            "batch_form",
+            f"the stream's source gives batches of the shape {jax.tree.leaves(given)[0].shape}, as a stream "
+            "with an axis of workers does, but they are taken for global ones; make that stream without "
+            "shards and workers=, or give it to the task itself, or let your class forward its workers",
+            execution.allow,
         )
 
 
