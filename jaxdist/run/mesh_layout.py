@@ -28,6 +28,7 @@ from jaxdist.execution.sharding.state_sharding import devices_per_worker
 from jaxdist.execution.sharding.worker_axis import count_slices
 from jaxdist.processes import threads
 from jaxdist.run.experiment import Experiment
+from jaxdist.run.site_experiment import make_site
 from jaxdist.run.user_layout import UserLayout
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.tasks.base import Evaluation, Task
@@ -68,10 +69,24 @@ def lay_out(
 
     assert workers is not None
     if has_global_batches(experiment.task.stream):
+        if experiment.joint is not None:
+            return _lay_out_site(experiment, workers, changes)
         changes["task"] = _divide_task(experiment, workers)
     if not changes and experiment.workers:
         return experiment
     return dataclasses.replace(experiment, workers=workers, **changes)
+
+
+def _lay_out_site(experiment: Experiment, workers: int, changes: dict[str, Any]) -> Experiment:
+    """The global batches of a site come from its own data, so only its own workers share them."""
+    from jaxdist.sites.checks import check_joint
+
+    joint = experiment.joint
+    assert joint is not None
+    clock = experiment.execution.clock
+    check_joint(joint, experiment.algorithm, steps=experiment.steps, workers=workers, clock=clock)
+    task = _divide_task(experiment, workers // joint.sites)
+    return make_site(experiment, task=task, workers=workers, **changes)
 
 
 def _describe_layout(experiment: Experiment) -> UserLayout:

@@ -115,6 +115,8 @@ def describe_replay(error: NotFinite, config: config_file.Config, folder: Path) 
     if error.step is None or experiment.privacy is not None:
         return ""
     batch = f"; the worker's examples are row {error.worker} of stream.batch({error.step - 1})"
+    if experiment.user_layout is not None:
+        batch = f"; the step's examples are stream.batch({error.step - 1})"
     stream = experiment.task.stream
     # Another stream may be slow to go back, and the thread that prefetches is still reading it.
     if type(stream) is Stream and error.worker is not None:

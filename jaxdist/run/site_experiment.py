@@ -15,11 +15,11 @@ from jaxdist.data.record_stream import RecordStream
 from jaxdist.data.stream import has_own_shards
 from jaxdist.errors import Refused
 from jaxdist.run.experiment import Experiment
-from jaxdist.sites.settings import Agreed
+from jaxdist.sites.settings import Agreed, Joint
 from jaxdist.storage import paths
 from jaxdist.storage.file_versions import FileVersion
 from jaxdist.storage.run_files import SUMMARIES
-from jaxdist.tasks.base import Evaluation, Site
+from jaxdist.tasks.base import Evaluation, Site, Task
 from jaxdist.type_aliases import PyTree
 
 
@@ -57,12 +57,20 @@ def share_of_site(experiment: Experiment) -> Experiment:
     joint = experiment.joint
     if joint is None or joint.workers is not None:
         return experiment
-    workers = experiment.workers // joint.sites
-    mine = range(joint.site * workers, (joint.site + 1) * workers)
-    task, outer = experiment.task, experiment.algorithm.outer_step
-    assert outer is not None, "the experiment has checked it"
-    evaluations = {name: _of_workers(each, mine) for name, each in task.evaluations.items()}
+    mine = _list_own_workers(joint, experiment.workers)
+    task = experiment.task
     stream = task.stream if _continues_alone(experiment) else stream_of(task.stream, mine)
+    return make_site(experiment, task=task._replace(stream=stream), workers=experiment.workers)
+
+
+def make_site(experiment: Experiment, *, task: Task, workers: int, **changes: Any) -> Experiment:
+    """The experiment of a site, given a task with the batches of its workers, and the workers of all."""
+    joint = experiment.joint
+    outer = experiment.algorithm.outer_step
+    assert joint is not None
+    assert outer is not None, "check_joint has passed"
+    mine = _list_own_workers(joint, workers)
+    evaluations = {name: _of_workers(each, mine) for name, each in task.evaluations.items()}
     return dataclasses.replace(
         experiment,
         algorithm=experiment.algorithm._replace(
@@ -71,10 +79,16 @@ def share_of_site(experiment: Experiment) -> Experiment:
             outer_step=outer,
             variants=None,
         ),
-        task=task._replace(stream=stream, evaluations=evaluations),
-        workers=workers,
-        joint=dataclasses.replace(joint, workers=experiment.workers),
+        task=task._replace(evaluations=evaluations),
+        workers=len(mine),
+        joint=dataclasses.replace(joint, workers=workers),
+        **changes,
     )
+
+
+def _list_own_workers(joint: Joint, workers: int) -> range:
+    count = workers // joint.sites
+    return range(joint.site * count, (joint.site + 1) * count)
 
 
 def stream_of(stream: Any, mine: range) -> Any:

@@ -108,6 +108,7 @@ POLICIES: dict[Kind, dict[str, Policy]] = {
     },
     "processes": {"*": Policy(is_required=True)},
     "sites": {
+        "workers": Policy(),  # The sketches of the parameters depend on it.
         SHAPES: Policy(),
         INITIAL: _START,
         MODEL: _START,

@@ -297,11 +297,11 @@ def test_an_edit_of_a_users_global_stream_is_noticed(tmp_path):
 
 
 @pytest.mark.parametrize(("form", "workers"), [({}, 1), (DATA, 8), ({**DATA, "workers": 4}, 2)])
-def test_a_site_gets_its_part_of_each_global_batch(form, workers, tmp_path):
+def test_the_workers_of_a_site_share_the_whole_of_its_global_batch(form, workers, tmp_path):
     experiment = make_experiment(joint=jd.Joint(tmp_path, site=1, sites=2), **form)
     share = share_of_site(lay_out(experiment))
-    expected = experiment.task.stream.batch(3)[16:].reshape(workers, -1, 8)
-    assert share.workers == workers
+    expected = experiment.task.stream.batch(3).reshape(workers, -1, 8)
+    assert (share.workers, share.joint.workers) == (workers, 2 * workers)
     np.testing.assert_array_equal(share.task.stream.batch(3), expected)
 
 

@@ -100,11 +100,12 @@ class TrainingLoop:
                     tracker.gather(self._pending_metrics, self.step)
 
                 # Only this direction is forbidden, because a host callback may send to a device.
-                with jax.transfer_guard_device_to_host("disallow"):
-                    if len(steps) == 1:
-                        self.state, metrics = self.trainer.step(self.state, batch)
-                    else:
-                        self.state, metrics = self.trainer.steps(self.state, batch)
+                with (
+                    self._save_on_error("step", "the next step could not be started"),
+                    jax.transfer_guard_device_to_host("disallow"),
+                ):
+                    take = self.trainer.step if len(steps) == 1 else self.trainer.steps
+                    self.state, metrics = take(self.state, batch)
 
                 if previous_metrics is None and self._will_save_midway():
                     stack.enter_context(freeze_live_objects())  # These now include the traced step.
@@ -177,7 +178,7 @@ class TrainingLoop:
             is_site = self.run.experiment.joint is not None
             note = "" if is_site else self._try_to_save(phase, str(stopped), before_save)
             error = stopped.wait_for_error()
-        except Exception as own_error:
+        except (Exception, SystemExit) as own_error:
             is_alone = jax.process_count() == 1 and self.run.experiment.joint is None
             note = self._try_to_save(phase, problem, before_save) if is_alone else ""
             error = own_error
@@ -190,6 +191,9 @@ class TrainingLoop:
     def _try_to_save(self, phase: str, problem: str, before_save: Callable[[], None]) -> str:
         """Saves after an error. If that fails too, it returns a note for the first error."""
         if not isinstance(self.trainer, Trainer) or self.step == self.run.first_step:
+            return ""
+        # A step that has failed on the devices has used up the state.
+        if any(x.is_deleted() for x in jax.tree.leaves(self.state)):
             return ""
         try:
             before_save()

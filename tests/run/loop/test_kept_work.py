@@ -2,6 +2,7 @@
 
 import dataclasses
 import shutil
+import sys
 
 import jax
 import jax.numpy as jnp
@@ -85,6 +86,27 @@ def test_an_error_in_a_callback_costs_no_step_and_the_next_start_calls_it_again(
     for name in ("cut", "whole"):
         assert train(with_callback(lambda model, step: {"step": step}), tmp_path / name).finished
     assert read_metrics(tmp_path / "cut") == read_metrics(tmp_path / "whole")
+
+
+@pytest.mark.medium
+def test_an_exit_in_a_callback_costs_no_step(tmp_path):
+    callbacks = [jd.Callback(lambda model, step: sys.exit(0), every=2)]
+    with pytest.raises(SystemExit):
+        train(make_experiment(save_every=100, callbacks=callbacks), tmp_path)
+    assert list_saved_steps(tmp_path) == [2]
+
+
+@pytest.mark.medium
+def test_a_batch_for_which_the_loss_fails_costs_no_earlier_step(tmp_path):
+    stream = jd.data.from_iterable(lambda epoch: [jnp.ones((8, 2))] * 3 + [jnp.ones((8, 3))])
+    task = jd.tasks.Task(
+        init=lambda key: jnp.zeros(2), loss_fn=lambda w, x: (x @ w).mean(), stream=stream
+    )
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    experiment = jd.Experiment(algorithm=algorithm, task=task, steps=4, steps_per_call=1)
+    with pytest.raises(TypeError, match="dot_general"):
+        train(experiment, tmp_path)
+    assert list_saved_steps(tmp_path) == [3]
 
 
 @pytest.mark.slow
