@@ -1,13 +1,19 @@
 """jaxdist eval: evaluates the newest checkpoint of a run."""
 
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from jaxdist.cli import accelerators, predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
+from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import watchdog
+from jaxdist.storage import paths
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import terminal
+
+if TYPE_CHECKING:
+    from jaxdist.tasks.base import Evaluation, Task
 
 
 def run(
@@ -35,7 +41,8 @@ def run(
       workdir: the run folder, as an option instead of an argument
       config: the run's config; needed if it has changed, or if another user created the run
       file: evaluate on these data instead of the run's test data: a table that has the label, a folder of
-        images with a subfolder for each class, or a folder of audio files with 1.txt next to 1.wav
+        images with a subfolder for each class, a folder of audio files with 1.txt next to 1.wav, or for a
+        language model a file of the kind that it was trained on
       threshold: with --file: for two classes, the probability from which the second one is predicted
       worker: with --file: the worker whose personal head predicts all rows
       column: with --file: the column that holds the texts
@@ -52,7 +59,7 @@ def run(
     accelerators.choose_devices(use_accelerators=use_accelerators)
     options = {"column": column, "language": language, "encoding": encoding, "sheet": sheet}
     options |= {"decimal": decimal, "day_first": day_first}
-    if file is not None:
+    if file is not None and _predicts_files(folder):
         results = predict.results(
             folder, file, threshold, worker, step=step, judged=True, **options
         )
@@ -60,16 +67,27 @@ def run(
             print(terminal.printable(line))
         return
     if threshold != 0.5 or any(x is not None for x in (worker, *options.values())):
+        if file is not None:
+            printing.refuse(
+                "the run's config says how --file is read: leave out the options for that"
+            )
         printing.refuse("these options are for new data: run jaxdist eval WORKDIR --file july.xlsx")
     # Slow work, such as a download, is announced.
     with printing.tracebacks_kept(folder), watchdog.start_watchdog(lambda: (0, 1)) as watch:
         from jaxdist.processes import coordinator
         from jaxdist.run.evaluation.evaluate import evaluator_of
+        from jaxdist.run.export.unfinished_runs import find_final_step
         from jaxdist.run.restore import restored
         from jaxdist.run.state.best_checkpoint import resolve_step
 
         step = resolve_step(folder, step)
-        if config is None and (line := restored.read_recorded_evaluation(folder, step)):
+        if file is not None and step is None:
+            step = find_final_step(folder)
+        if (
+            file is None
+            and config is None
+            and (line := restored.read_recorded_evaluation(folder, step))
+        ):
             print(
                 "recorded by jd.train; to evaluate it again, write --config FILE with the same experiment"
             )
@@ -79,8 +97,30 @@ def run(
         watch.enter("restore", 0)
         saved = restored.restore(folder, config=config, step=step, log=print)
         watch.enter("evaluate", saved.step)
-        evaluator = evaluator_of(saved.experiment, saved.trainer)
-        metrics = evaluator.measure(saved.state, [*saved.experiment.task.evaluations])
+        evaluations = _choose_evaluations(saved.experiment.task, file)
+        evaluator = evaluator_of(saved.experiment, saved.trainer, evaluations)
+        metrics = evaluator.measure(saved.state, [*evaluations])
         if coordinator.is_first():
             printing.row("step", f"{saved.step} of {saved.experiment.steps}")
             printing.rows(metrics)
+
+
+def _predicts_files(folder: Path) -> bool:
+    """Whether the stored model alone evaluates a file. Otherwise the task of the run's config has to."""
+    from jaxdist.run.export.loading import read_metadata
+    from jaxdist.run.export.model_files import ABOUT
+    from jaxdist.tasks.predictions.predicting import takes_files
+
+    is_export = paths.exists(folder / ABOUT)
+    return is_export or takes_files(read_metadata(folder))
+
+
+def _choose_evaluations(task: "Task", file: Path | None) -> Mapping[str, "Evaluation"]:
+    if file is None:
+        return task.evaluations
+    if task.evaluate_file is None:
+        raise Refused(
+            "the task does not say how a file is evaluated, unlike the classifiers of images and the tasks "
+            "table, sentiment, translation, speech and text; give it Task(evaluate_file=...)"
+        )
+    return {"file": task.evaluate_file(file)}

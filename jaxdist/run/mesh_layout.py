@@ -151,6 +151,7 @@ def _divide_task(experiment: Experiment, workers: int) -> Task:
     return task._replace(
         stream=divided,
         evaluations=evaluations,
+        evaluate_file=task.evaluate_file and partial(_divide_for_file, task.evaluate_file, workers),
         check=task.check and partial(_call_with_global_batch, task.check, batch_axes),
         preview=task.preview and partial(_call_with_global_batch, task.preview, batch_axes),
     )
@@ -159,6 +160,10 @@ def _divide_task(experiment: Experiment, workers: int) -> Task:
 def _divide_evaluation(evaluation: Evaluation, workers: int) -> Evaluation:
     size = evaluation.training_batch_size
     return evaluation._replace(training_batch_size=size and max(size // workers, 1))
+
+
+def _divide_for_file(make: Callable[[Path], Evaluation], workers: int, file: Path) -> Evaluation:
+    return _divide_evaluation(make(file), workers)
 
 
 def _shard_records(stream: Stream, workers: int) -> Stream:

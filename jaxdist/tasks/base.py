@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Generic, Literal, NamedTuple, Protocol
 
@@ -201,6 +202,7 @@ class Task(NamedTuple, Generic[ModelT]):
         user has not declared. If it is not empty, a new site is rejected with this text.
       max_loss_growth: a run has diverged if its loss ends above this many times the size of its first losses,
         which counts as at least 1. Write `math.inf` for a loss that is meant to grow.
+      evaluate_file: `evaluate_file(path)` -> the evaluation with which `jaxdist eval --file` measures a file.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -250,6 +252,7 @@ class Task(NamedTuple, Generic[ModelT]):
     private_lines: Sequence[str] = ()
     not_shareable: str = ""
     max_loss_growth: float = 1000.0
+    evaluate_file: Callable[[Path], Evaluation] | None = None
 
     @property
     def untrained(self) -> Untrained:

@@ -139,6 +139,11 @@ def read_model(
     return model
 
 
+def read_metadata(root: Path) -> Mapping[str, Any]:
+    """`Model.metadata` of a run's newest model; reads no parameter."""
+    return _read_description(root, saved_state.find_model_folder(root, None))["metadata"]
+
+
 def _read_run_params(
     root: Path,
     source: Path,

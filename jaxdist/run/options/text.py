@@ -18,8 +18,8 @@ class Text:
       chat_template: plain, chatml, concatenated, a Jinja file, or a model's folder (default: that of --model)
       end_token: the token after each document (default: that of the model)
       tokens: patterns of token shards, instead of --file
-      weights: one for each pattern of --tokens, to mix them (default: all shards are one data set)
-      held_out: the files to evaluate on (default: a part of the training data)
+      weights: one for each pattern of --file or --tokens, to mix them (default: all are one data set)
+      held_out: the files to evaluate on, each with a figure of its own (default: a part of the training data)
       test_windows: the held-out rows to evaluate
       streaming: read --tokens in blocks and in another order, so that they can be in a bucket
     """
@@ -37,24 +37,28 @@ class Text:
     streaming: bool = False
 
     def __post_init__(self) -> None:
-        if self.weights and not len(self.weights) == len(self.tokens) == len(set(self.tokens)):
+        patterns = self.tokens or self.file
+        if self.weights and not len(self.weights) == len(patterns) == len(set(patterns)):
             raise Refused(
-                f"--weights has {len(self.weights)} numbers: expected one for each pattern of --tokens"
+                f"--weights has {len(self.weights)} numbers: expected one for each pattern of --file or "
+                "--tokens"
             )
+
+    def _weigh(self, patterns: tuple[str, ...]) -> list[str] | dict[str, float] | None:
+        if patterns and len(self.weights) == len(patterns):
+            return dict(zip(patterns, self.weights, strict=True))
+        return list(patterns) or None
 
     def to_task_arguments(self) -> dict[str, Any]:
         """Returns the keywords for `jd.tasks.text`."""
-        tokens = list(self.tokens)
-        if self.weights:
-            tokens = dict(zip(self.tokens, self.weights, strict=True))
         return {
-            "file": list(self.file) or None,
+            "file": self._weigh(self.file),
             "column": self.column or None,
             "encoding": self.encoding,
             "skip_bad_records": self.skip_bad_records,
             "chat_template": self.chat_template,
             "end_token": self.end_token,
-            "tokens": tokens or None,
+            "tokens": self._weigh(self.tokens),
             "held_out": list(self.held_out) or None,
             "test_windows": self.test_windows,
             "streaming": self.streaming,

@@ -1,6 +1,5 @@
-"""The data of a language model, from token shards, chats or texts: rows to train on, and held-out rows."""
+"""The data of a language model, from token shards or chats: rows to train on, and held-out rows."""
 
-import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -10,22 +9,22 @@ import numpy as np
 from jaxdist import data
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
-from jaxdist.tasks import overlap
 from jaxdist.tasks.language_modeling import (
     chat_rendering,
     chats,
     examples,
     shards,
     sources,
-    text_windows,
-    tokens,
 )
 from jaxdist.tasks.language_modeling.file_split import TEST_ROWS, Split, split_files
-from jaxdist.tasks.language_modeling.row_stream import Arrays, Rows, digest_of
+from jaxdist.tasks.language_modeling.row_stream import Arrays, Rows
 from jaxdist.tasks.language_modeling.sources import Files, Source
 from jaxdist.tasks.language_modeling.special_tokens import Special
-from jaxdist.utils.data_versions import refuse_new_run
+from jaxdist.utils.data_versions import keeps_fault, refuse_new_run
 from jaxdist.utils.result_warnings import warn
+
+# Each figure costs an evaluation, and more files are usually the shards of one data set.
+MAX_FIGURES = 16
 
 
 class Reading(NamedTuple):
@@ -39,6 +38,22 @@ class Reading(NamedTuple):
     options: examples.Options
 
 
+class HeldOut(NamedTuple):
+    """Rows to evaluate on.
+
+    Attributes:
+      rows: the rows.
+      copies: how many documents, chats or files are left out of them, because they are trained on.
+      lines: log messages that describe them.
+      files: those from which they come, if the user has named them.
+    """
+
+    rows: Rows
+    copies: int = 0
+    lines: Sequence[str] = ()
+    files: Sequence[Any] = ()
+
+
 class Corpus(NamedTuple):
     """The rows of a language model.
 
@@ -47,6 +62,9 @@ class Corpus(NamedTuple):
       weights: the weight of each source in the mixture.
       test: the held-out rows of each source.
       read: log messages that describe what was read.
+      read_held_out: `read_held_out(files, is_compared=True)` -> a `HeldOut` of other files of this kind,
+        which are compared with the training data.
+      parts: the held-out rows of each file or text, by its name, if it may get a figure of its own.
       separators: the tokens with which a document begins, unless the rows have `segments`.
       closing: the tokens that close an answer.
     """
@@ -55,6 +73,8 @@ class Corpus(NamedTuple):
     weights: Sequence[float]
     test: Sequence[Rows]
     read: Sequence[str]
+    read_held_out: Callable[..., HeldOut]
+    parts: Mapping[str, Rows]
     separators: tuple[int, ...] = ()
     closing: Sequence[int] = ()
 
@@ -62,14 +82,7 @@ class Corpus(NamedTuple):
 def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
     """The windows of token files."""
     weights = dict(given) if isinstance(given, Mapping) else {None: 1.0}
-    numbers = all(
-        isinstance(x, int | float | np.number) and 0 < x < math.inf for x in weights.values()
-    )
-    if not weights or not numbers:
-        raise Refused(
-            f'tokens={given!r}: expected a positive weight for each pattern; write tokens={{"web_*.bin": '
-            '0.8, "code_*.bin": 0.2}'
-        )
+    sources.check_weights(weights, option="tokens", example="bin")
     groups = [_windows(given if key is None else key, how) for key in weights]
     train, lines = [], []
     held_indices = []
@@ -84,18 +97,25 @@ def of_shards(given: Files | Mapping[Any, float], how: Reading) -> Corpus:
         lines.append(f"{unused:,} tokens at the ends of files fill no row, and are not used")
     trained = [shard for windows in groups for shard in windows.shards]
     _check_filled(trained)
-    if how.held_out is None:
-        held = [
-            _unseen(x, indices, trained) for x, indices in zip(groups, held_indices, strict=True)
-        ]
-    else:
-        windows = _windows(how.held_out, how, is_trained=False)
-        _training_size(windows, how)
+
+    def read_held_out(files: Any, *, is_compared: bool = True) -> HeldOut:
+        windows = _windows(files, how, is_trained=False)
+        check_has_window(windows)
         _check_filled(windows.shards)
-        held = [_unseen(windows, range(windows.size), trained)]
-    lines += report_copies(sum(copies for _, copies in held), "files", how)
-    test = [rows for rows, _ in held]
-    return Corpus(train, [*map(float, weights.values())], test, lines, how.special.separators)
+        rows, copies = _unseen(windows, range(windows.size), trained if is_compared else [])
+        return HeldOut(rows, copies, files=[shard.name for shard in windows.shards])
+
+    parts = {}
+    if how.held_out is None:
+        held = [HeldOut(*_unseen(x, i, trained)) for x, i in zip(groups, held_indices, strict=True)]
+    else:
+        held = [read_held_out(how.held_out)]
+        parts, remarks = read_each_file(held[0], read_held_out)
+        lines += remarks
+    lines += report_copies(sum(x.copies for x in held), "files", how)
+    test = [x.rows for x in held]
+    shares = [*map(float, weights.values())]
+    return Corpus(train, shares, test, lines, read_held_out, parts, how.special.separators)
 
 
 def _windows(files: Any, how: Reading, *, is_trained: bool = True) -> shards.Windows:
@@ -115,7 +135,7 @@ def _check_filled(files: Sequence[shards.Shard]) -> None:
 
 def _split_shards(windows: shards.Windows, how: Reading) -> tuple[Rows, Sequence[int]]:
     """The training rows, and the indices of the held-out windows."""
-    size = _training_size(windows, how)
+    size = count_training_windows(windows, how)
     split = split_files(windows.locate_files(), how.context, training_size=size, may_shift=False)
     if split is None:
         split = Split(0, np.arange(size, windows.size), size)
@@ -133,88 +153,13 @@ def _unseen(
     first, _ = next(windows.parts(indices[0]))
     copies = shards.copies(windows.shards[first:], trained)
     for shard, other in copies.items():
-        _check_disjoint([other.name], [shard.name])
+        check_disjoint([other.name], [shard.name])
     kept = indices
     if copies:
         kept = [
             i for i in kept if not any(windows.shards[n] in copies for n, _ in windows.parts(i))
         ]
     return Rows(len(kept), lambda at: windows.read(np.array([kept[i] for i in at]))), len(copies)
-
-
-def of_text(source: Source | None, how: Reading) -> Corpus:
-    """The windows of documents, as tokens or as bytes."""
-
-    def windows(name: str, documents: tokens.Documents) -> shards.Windows:
-        shard = shards.Shard(name, len(documents.tokens), lambda: documents.tokens, "text")
-        return shards.Windows([shard], context=how.context, vocabulary=how.vocabulary)
-
-    name = source.name if source else "the Python language reference"
-    whole = text_windows.documents(source, how.options, how.tokenizer, how.special)
-    size = _training_size(windows(name, whole), how)
-    unit = "bytes" if how.tokenizer is None else "tokens"
-    lines = [f"{name}: {len(whole.tokens):,} {unit}", *whole.remarks]
-    has_several = len(whole.ends) > 1 or whole.remarks or how.special.origin == "end_token"
-    separators = how.special.separators if has_several else ()
-    split = split_files(whole.files, how.context, training_size=size, may_shift=True)
-
-    def locate(indices: np.ndarray) -> np.ndarray:
-        return indices[:, None] * how.context + np.arange(how.context + 1)
-
-    if split is None:
-        train = _rows(whole, size, locate, separators)
-    else:
-        train = _rows(
-            whole,
-            split.training_size,
-            lambda rows: split.offset + locate(split.locate_training(rows)),
-            separators,
-        )
-    train = train._replace(digest=lambda: digest_of([whole.digests]))
-
-    if how.held_out is not None:
-        other = _held_out_source(source, how)
-        given = text_windows.documents(other, how.options, how.tokenizer, how.special)
-        _training_size(windows(other.name, given), how)
-        held, copies = tokens.unseen(given, 0, whole)
-        has_plain_text = not given.remarks or not whole.remarks
-        if has_plain_text:
-            overlap.check_passages(whole.tokens, held.tokens, name=other.name)
-        lines.append(f"held out: {other.name}, {len(given.tokens):,} {unit}")
-        test = _rows(held, windows(name, held).size, locate, separators)
-    elif split is None:
-        held, copies = tokens.unseen(whole, size * how.context, whole)
-        test = _rows(held, windows(name, held).size, locate, separators)
-    else:
-        positions, copies = text_windows.locate_held_out(whole, split, how.context)
-        test = _rows(whole, len(positions), lambda rows: positions[rows], separators)
-    return Corpus(
-        [train], [1.0], [test], lines + report_copies(copies, "documents", how), separators
-    )
-
-
-def _rows(
-    documents: tokens.Documents,
-    size: int,
-    locate: Callable[[np.ndarray], np.ndarray],
-    separators: Sequence[int],
-) -> Rows:
-    """Rows of documents, whose tokens are at the positions `locate(indices)`.
-
-    They have `segments` if their tokens alone do not tell where the records end.
-    """
-    inner = documents.inner
-
-    def read(indices: np.ndarray) -> Arrays:
-        positions = locate(indices)
-        rows = np.asarray(documents.tokens[positions], np.int32)
-        if not len(inner):
-            return {"tokens": rows}
-        is_inner = inner.take(inner.searchsorted(positions), mode="clip") == positions
-        begins = np.isin(rows, separators) & ~is_inner
-        return {"tokens": rows, "segments": 1 + np.cumsum(begins[:, :-1], axis=1, dtype=np.int32)}
-
-    return Rows(size, read)
 
 
 def of_chats(
@@ -229,11 +174,23 @@ def of_chats(
         reader = examples.Reader(source, how.options)
         return chats.load(reader, how.tokenizer, context=how.context, packs=packs, **split)
 
+    def load_held_out(given: Any, *, is_compared: bool = True) -> tuple[chats.Chats, Source]:
+        other = sources.find(given, option="held_out", is_trained=False)
+        if is_compared:
+            check_disjoint(source.files, other.files)
+        return load(other, trained=mine if is_compared else None), other
+
+    def read_held_out(given: Any, *, is_compared: bool = True) -> HeldOut:
+        loaded, _ = load_held_out(given, is_compared=is_compared)
+        return HeldOut(loaded.test if is_compared else loaded.train)
+
     mine = held = load(source, holds_out=may_split and how.held_out is None)
     remarks = _chat_remarks(mine, how)
+    parts, of_parts = {}, []
     if how.held_out is not None:
-        held = load(_held_out_source(source, how), trained=mine)
+        held, other = load_held_out(how.held_out)
         remarks += [f"held out: {line}" for line in _chat_remarks(held, how)]
+        parts, of_parts = read_each_file(HeldOut(held.test, files=other.files), read_held_out)
     train, test = mine.totals["train"], held.totals["test"]
     has_copies = held.totals["copies"] if held is not mine else train > 1
     if not train or not (test or has_copies):
@@ -262,10 +219,13 @@ def of_chats(
         *remarks,
         *report_copies(held.totals["copies"], "chats", how),
         *mine.remarks,
+        *of_parts,
     ]
     if "strftime_now" in str(how.tokenizer.chat_template):
         lines.append(f"the chat template gets the date {chat_rendering.DATE:%Y-%m-%d} on every day")
-    return Corpus([mine.train], [1.0], [held.test], lines, closing=mine.closing)
+    return Corpus(
+        [mine.train], [1.0], [held.test], lines, read_held_out, parts, closing=mine.closing
+    )
 
 
 def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
@@ -287,6 +247,24 @@ def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
     return lines + [f"{totals[name]:,} {what}" for name, what in meanings.items() if totals[name]]
 
 
+def read_each_file(
+    whole: HeldOut, read: Callable[[Any], HeldOut]
+) -> tuple[dict[str, Rows], list[str]]:
+    """The rows of each held-out file that gets a figure of its own, and log messages about the others."""
+    if len(whole.files) > MAX_FIGURES:
+        return {}, [f"more than {MAX_FIGURES} held-out files get only one figure for all"]
+    if len(whole.files) < 2 or keeps_fault("its held-out files share one figure", corrected_in=4):
+        return {}, []
+
+    parts, lines = {}, []
+    for file in whole.files:
+        try:
+            parts[str(file)] = read(file).rows
+        except Refused as error:  # A file may be too short to stand alone.
+            lines.append(f"{file} gets no figure of its own: {error}")
+    return parts, lines
+
+
 def report_copies(copies: int, kind: str, how: Reading) -> list[str]:
     """The log message about held-out examples that are also trained on; a warning if the user chose them."""
     if not copies:
@@ -297,12 +275,12 @@ def report_copies(copies: int, kind: str, how: Reading) -> list[str]:
     return [message]
 
 
-def held_out_rows(corpus: Corpus, count: int | None) -> Arrays:
+def held_out_rows(tests: Sequence[Rows], weights: Sequence[float], count: int | None) -> Arrays:
     """At most `count` held-out rows, evenly spread, from the sources in proportion to their weights."""
     if count is not None and count < 1:
         raise Refused(f"test_windows={count}: expected one or more; write test_windows=64")
-    shares = np.array(corpus.weights if len(corpus.test) > 1 else [1.0])
-    shares, tests = shares[[x.size > 0 for x in corpus.test]], [x for x in corpus.test if x.size]
+    shares = np.array(weights if len(tests) > 1 else [1.0])
+    shares, tests = shares[[x.size > 0 for x in tests]], [x for x in tests if x.size]
     if not tests:
         return {}
     shares /= shares.sum()
@@ -317,24 +295,24 @@ def held_out_rows(corpus: Corpus, count: int | None) -> Arrays:
     return arrays | ({"weight": data.mask_weights(arrays["weight"])} if "weight" in arrays else {})
 
 
-def _training_size(windows: shards.Windows, how: Reading) -> int:
+def count_training_windows(windows: shards.Windows, how: Reading) -> int:
     """The number of windows that are not held out; rejects a source that has none."""
     held = 0 if how.held_out is not None else min(TEST_ROWS, max(1, windows.size // 10))
-    if windows.size - held < 1:
-        raise Refused(
-            f"{_name(windows)} has {windows.offsets[-1]:,} tokens, too few for context={how.context}: "
-            f"expected at least {(1 + held) * how.context + 1:,}; write a smaller context"
-        )
+    check_has_window(windows, held=held)
     return windows.size - held
 
 
-def _held_out_source(trained: Source | None, how: Reading) -> Source:
-    source = sources.find(how.held_out, option="held_out", is_trained=False)
-    _check_disjoint(trained.files if trained else (), source.files)
-    return source
+def check_has_window(windows: shards.Windows, *, held: int = 0) -> None:
+    """Rejects a source that has no window besides so many held-out ones."""
+    if windows.size - held < 1:
+        raise Refused(
+            f"{_name(windows)} has {windows.offsets[-1]:,} tokens, too few for context={windows.context}: "
+            f"expected at least {(1 + held) * windows.context + 1:,}; write a smaller context"
+        )
 
 
-def _check_disjoint(trained: Sequence[Any], held_out: Sequence[Any]) -> None:
+def check_disjoint(trained: Sequence[Any], held_out: Sequence[Any]) -> None:
+    """Rejects a file that is in both lists."""
     names = {*map(os.path.realpath, trained)}
     if both := [file for file in held_out if os.path.realpath(file) in names]:
         raise Refused(

@@ -1,11 +1,15 @@
 """Finds the data that an argument names: files, patterns, the folder of a data set, or dicts in Python."""
 
+import math
 import os
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from jaxdist.data import split_names
 from jaxdist.data.readers import data_folders, records
@@ -44,6 +48,49 @@ class Source(NamedTuple):
         if isinstance(self.rows, TfdsSplit):
             return self.rows.name
         return list_names(self.files, 1) if self.files else f"the {type(self.rows).__name__}"
+
+
+class Mixture(NamedTuple):
+    """Sources, and the weight of each in the batches. A source of None is the Python language reference."""
+
+    sources: Sequence[Source | None]
+    weights: Sequence[float] = (1.0,)
+
+    @property
+    def files(self) -> list[Path]:
+        """Those of all sources."""
+        return [file for source in self.sources if source for file in source.files]
+
+
+def find_mixture(given: Any) -> Mixture:
+    """The sources of the argument `file`, which may be a dict of weights.
+
+    Raises:
+      Refused: a weight is not positive, two sources have a file in common, or see `find`.
+    """
+    if given is None:
+        return Mixture([None])
+    if not isinstance(given, Mapping) or not all(map(np.isscalar, given.values())):
+        return Mixture([find(given)])
+
+    check_weights(given, option="file", example="txt")
+    mixture = Mixture([*map(find, given)], [*map(float, given.values())])
+    counts = Counter(map(os.path.realpath, mixture.files))
+    if repeated := [file for file, count in counts.items() if count > 1]:
+        raise Refused(f"{repeated[0]} has two weights in file=: write patterns that name it once")
+    return mixture
+
+
+def check_weights(weights: Mapping[Any, Any], *, option: str, example: str) -> None:
+    """Rejects a mixture unless each pattern has a positive weight; `example` is a suffix of its files."""
+    are_positive = all(
+        isinstance(x, int | float | np.number) and 0 < x < math.inf for x in weights.values()
+    )
+    if not weights or not are_positive:
+        raise Refused(
+            f"{option}={weights!r}: expected a positive weight for each pattern; write "
+            f'{option}={{"web_*.{example}": 0.8, "code_*.{example}": 0.2}}'
+        )
 
 
 def find(given: Any, *, option: str = "file", is_trained: bool = True) -> Source:

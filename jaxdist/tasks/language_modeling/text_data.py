@@ -9,10 +9,16 @@ from jaxdist import data
 from jaxdist.data.record_stream import RecordStream, shard_records
 from jaxdist.errors import Refused
 from jaxdist.models.pretrained.tokenizer_settings import plain
-from jaxdist.tasks.language_modeling import chat_templates, corpus, text_windows
+from jaxdist.tasks.language_modeling import (
+    chat_templates,
+    corpus,
+    sources,
+    text_corpus,
+    text_windows,
+)
 from jaxdist.tasks.language_modeling.corpus import Reading
 from jaxdist.tasks.language_modeling.row_stream import Arrays, RowStream, digest_of
-from jaxdist.tasks.language_modeling.sources import Source
+from jaxdist.tasks.language_modeling.sources import Mixture, Source
 from jaxdist.tasks.language_modeling.streamed_rows import StreamedRowStream
 
 
@@ -37,6 +43,8 @@ class Data(NamedTuple):
       digest: see `Task.data_digest`.
       tokenizer: the one to store with the model.
       read: log messages that describe what was read.
+      read_file: `read_file(path)` -> the rows on which any other file is evaluated.
+      parts: the held-out rows of each file that gets a figure of its own, by its path.
       is_bytes: whether the tokens are the bytes of a text.
       ends: the tokens with which the model learns to end a document or an answer.
       separators: the tokens with which a document begins, unless a batch has `segments`.
@@ -49,6 +57,8 @@ class Data(NamedTuple):
     digest: Callable[[], str]
     tokenizer: Any
     read: list[str]
+    read_file: Callable[[Any], Arrays]
+    parts: Mapping[str, Arrays]
     is_bytes: bool = False
     ends: Sequence[int] = ()
     separators: tuple[int, ...] = ()
@@ -67,6 +77,12 @@ def of_windows(source: Source | None, how: Reading, order: Order, *, paragraphs:
         weights = {"weight": data.mask_weights(windows[:, 1:] != 0)} if paragraphs else {}
         return {"bytes" if is_bytes else "tokens": windows, **weights}
 
+    def read_file(file: Any) -> Arrays:
+        other = sources.find(file, option="held_out", is_trained=False)
+        text = text_windows.documents(other, how.options, how.tokenizer, special)
+        windows = text_windows.cut(text.tokens, how.context, paragraphs=paragraphs)
+        return arrays(_spread(windows, order.test_windows)) if len(windows) else {}
+
     shares = [rows[share] for share in data.split.iid(len(rows), order.workers, seed=order.seed)]
     return Data(
         stream=data.Stream(arrays(train), shares, batch_size=order.batch_size, seed=order.seed),
@@ -76,6 +92,8 @@ def of_windows(source: Source | None, how: Reading, order: Order, *, paragraphs:
         digest=lambda: digest_of([whole.digests]),
         tokenizer=how.tokenizer,
         read=[*whole.remarks, *corpus.report_copies(copies, "documents", how), *_ending(how)],
+        read_file=read_file,
+        parts={},
         is_bytes=is_bytes,
         ends=[] if special.last is None else [special.last],
     )
@@ -111,10 +129,10 @@ def read_private_chats(source: Source, how: Reading, order: Order, *, template: 
 
 
 def of_documents(
-    source: Source | None, tokens: Any, how: Reading, order: Order, *, separates: bool
+    mixture: Mixture, tokens: Any, how: Reading, order: Order, *, separates: bool
 ) -> Data:
     """Rows of documents, or of token shards if there are `tokens`."""
-    rows = corpus.of_text(source, how) if tokens is None else corpus.of_shards(tokens, how)
+    rows = text_corpus.read_texts(mixture, how) if tokens is None else corpus.of_shards(tokens, how)
     loaded, ends = _of_corpus(rows, how, order), rows.separators
     is_bytes, lines = how.tokenizer is None and tokens is None, _ending(how)
     if ends and separates:
@@ -150,11 +168,26 @@ def stream_shards(loaded: Data, tokens: Any, how: Reading) -> Data:
 
 def _of_corpus(rows: corpus.Corpus, how: Reading, order: Order) -> Data:
     options = order._asdict()
-    test = corpus.held_out_rows(rows, options.pop("test_windows"))
+    count = options.pop("test_windows")
+    test = corpus.held_out_rows(rows.test, rows.weights, count)
     stream = RowStream(sources=rows.train, weights=rows.weights, **options)
-    shown = test or rows.train[0].read(np.arange(1))
+    parts = {
+        name: corpus.held_out_rows([x], [1], count) for name, x in rows.parts.items() if x.size
+    }
+
+    def read_file(file: Any) -> Arrays:
+        return corpus.held_out_rows([rows.read_held_out(file, is_compared=False).rows], [1], count)
+
     return Data(
-        stream, shown, bool(test), stream.epoch_steps, stream.digest, how.tokenizer, [*rows.read]
+        stream=stream,
+        test=test or rows.train[0].read(np.arange(1)),
+        is_held_out=bool(test),
+        epoch_steps=stream.epoch_steps,
+        digest=stream.digest,
+        tokenizer=how.tokenizer,
+        read=[*rows.read],
+        read_file=read_file,
+        parts=parts if len(rows.parts) > 1 or how.held_out is not None else {},
     )
 
 

@@ -13,11 +13,12 @@ from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama, pretrained
 from jaxdist.tasks import evaluation
-from jaxdist.tasks.base import Task
+from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.tasks.language_modeling import (
     chat_templates,
     corpus,
     examples,
+    file_evaluations,
     language_models,
     remote_shards,
     sources,
@@ -28,7 +29,7 @@ from jaxdist.tasks.language_modeling import (
 )
 from jaxdist.tasks.language_modeling.chat_templates import PLAIN
 from jaxdist.tasks.language_modeling.language_models import LanguageModel
-from jaxdist.tasks.language_modeling.row_stream import RowStream
+from jaxdist.tasks.language_modeling.row_stream import Arrays, RowStream
 from jaxdist.tasks.language_modeling.special_tokens import plain_copy
 from jaxdist.tasks.language_modeling.streamed_rows import StreamedRowStream
 from jaxdist.tasks.language_modeling.text_data import Data
@@ -61,7 +62,7 @@ def text(
     *,
     model: Any = SMALL,
     batch_size: int = 8,
-    file: sources.Given | None = None,
+    file: sources.Given | Mapping[Any, float] | None = None,
     paragraphs: bool = False,
     seed: int = 0,
     tokenizer: Any = None,
@@ -102,8 +103,8 @@ def text(
     only the assistant's tokens count. `Task.read` names whatever is not used; see docs/training/text_data.md.
 
     The documents and chats of a row do not attend to each other. There are two exceptions: a `GPT` on text
-    files, unless `end_token`, `held_out` or `sites` is given; and texts for a model that takes neither a mask
-    nor segments. Such a model gets one chat in each row.
+    files, unless `end_token`, `held_out`, `sites` or weights are given; and texts for a model that takes
+    neither a mask nor segments. Such a model gets one chat in each row.
 
     Args:
       workers: the number of workers that share the training data, at random. None gives global batches.
@@ -117,7 +118,7 @@ def text(
         Hugging Face `Dataset`. Files may be plain text, JSON or Parquet, and may be compressed. None means
         the Python language reference, which depends on the version of Python (see `jd.data.text.load`).
         `"tfds:NAME"` is the split `train` of a prepared data set; for another split pass a
-        `jd.data.tfds.data_source`.
+        `jd.data.tfds.data_source`. A dict mixes texts by weights: `{"own/*.txt": 7, "general.txt": 1}`.
       paragraphs: train on single paragraphs, which are padded to whole windows, instead of windows that run
         through the text. Each byte has the same weight then, for any number of workers and microbatches
         (`jd.data.mask_weights`). These weights need four times the memory of the text.
@@ -141,7 +142,8 @@ def text(
         ten, or the last tenth of the windows, but at most 1,024 of them except for a `GPT` on text files.
         If that would take most of a file, up to 1,024 windows come from the ends of all files instead.
         Examples that are also trained on are left out, and if none remains, there is no evaluation.
-        `"tfds:NAME"` is the split `validation`, or else `test`.
+        `"tfds:NAME"` is the split `validation`, or else `test`. Each of up to 16 files, or else each text of
+        a mixture, also gets an evaluation of its own, such as `test_german` for `german.txt`.
       end_token: the token after each document, and the `eos_token` of a chat template. None means the
         tokenizer's `eos_token`, or else the model's `eos_token_id`.
       forward: `forward(params, tokens, ...)` -> the logits, where `params` may be a module. It gets those of
@@ -204,12 +206,18 @@ def text(
     _check_streaming(tokens, streaming)
     file = tfds_texts.resolve(file, encoding=encoding)
     held_out = tfds_texts.resolve(held_out, encoding=encoding, splits=("validation", "test"))
-    source = None if file is None else sources.find(file)
+    mixture = sources.find_mixture(file)
+    source, is_mixed = mixture.sources[0], len(mixture.sources) > 1
     options = examples.Options(column, encoding, cache, skip_bad_records)
     is_gpt, is_bytes = isinstance(model, GPT), tokenizer is None and tokens is None
     special = special_tokens.of(tokenizer, None if is_bytes else model, end_token)
-    reader, template = source and examples.Reader(source, options), ""
-    if reader and not is_bytes and reader.holds_chats(prefers_text=is_gpt):
+    readers = [examples.Reader(x, options) for x in mixture.sources if x]
+    template = ""
+    if not is_bytes and any(x.holds_chats(prefers_text=is_gpt) for x in readers):
+        if is_mixed:
+            raise Refused(
+                "the weights in file= are for texts, and not for chats: write a list of files"
+            )
         tokenizer, template = chat_templates.with_template(tokenizer, chat_template, special)
     elif chat_template is not None and tokenizer is None and params is not None:
         raise Refused(
@@ -236,10 +244,11 @@ def text(
     order = text_data.Order(
         1 if workers is None else workers, batch_size, seed, sites, test_windows
     )
-    is_plain = all(x is None for x in (tokens, held_out, end_token)) and sites == 1 and not template
+    has_no_options = all(x is None for x in (tokens, held_out, end_token)) and sites == 1
+    is_plain = has_no_options and not template and not is_mixed
     if paragraphs and not is_plain:
         raise Refused(
-            "paragraphs=True is for the bytes of a text, without held_out, end_token and sites"
+            "paragraphs=True is for the bytes of a text, without weights, held_out, end_token and sites"
         )
     if paragraphs or (is_gpt and is_plain):  # GPT runs of earlier releases must keep their batches
         loaded = text_data.of_windows(source, how, order, paragraphs=paragraphs)
@@ -252,10 +261,10 @@ def text(
             )
         loaded.read.extend(trained_tokens.remarks(adapter, loaded.ends, model, params, tokenizer))
     else:
-        loaded = text_data.of_documents(source, tokens, how, order, separates=network.separates)
+        loaded = text_data.of_documents(mixture, tokens, how, order, separates=network.separates)
     if streaming:
         loaded = text_data.stream_shards(loaded, tokens, how)
-    loaded.read.extend(source.remarks if source else ())
+    loaded.read.extend(line for x in mixture.sources if x for line in x.remarks)
     if private and held_out is None:
         loaded.read.append(NO_SPLIT)
     elif not loaded.is_held_out:
@@ -305,23 +314,33 @@ def _task(
     def bits(params: Any, batch: Any) -> dict[str, jax.Array]:
         return {"bits_per_byte": losses(params, batch) / np.log(2)}
 
-    if loaded.is_bytes and isinstance(model, GPT):
-        test = evaluation.mean(bits, loaded.test, better="lower", batch_size=64)
-    else:
-        rows = min(max(1, LOGITS // (size * network.vocabulary)), len(loaded.test[unit]))
-        rows = rows if isinstance(model, GPT) else min(rows, 64)
-        before = partial(network.init, jax.random.key(0)) if is_trained else None
-        test = perplexity(losses, loaded.test, batch_size=rows, before=before)
+    def make_evaluation(test: Arrays) -> Evaluation:
+        if loaded.is_bytes and isinstance(model, GPT):
+            made = evaluation.mean(bits, test, better="lower", batch_size=64)
+        else:
+            rows = min(max(1, LOGITS // (size * network.vocabulary)), len(test[unit]))
+            rows = rows if isinstance(model, GPT) else min(rows, 64)
+            before = partial(network.init, jax.random.key(0)) if is_trained else None
+            made = perplexity(losses, test, batch_size=rows, before=before)
+        return made._replace(training_batch_size=batch_size)
+
+    def evaluate_file(file: StrPath) -> Evaluation:
+        if test := loaded.read_file(file):
+            return make_evaluation(test)
+        raise Refused(f"{file} fills no row of {size:,} {unit} to evaluate on: give a longer one")
+
+    evaluations = {"test": make_evaluation(loaded.test)} if loaded.is_held_out else {}
+    evaluations |= file_evaluations.make_for_each(loaded.parts, make_evaluation)
     is_known = isinstance(model, Llama) or (isinstance(model, GPT) and not loaded.is_bytes)
     metadata = pretrained.about(model, tokenizer) if is_known else {}
     remarks = [metadata.get("tokenizer_remark")]
-    test = test._replace(training_batch_size=batch_size)
     has_whole_rows = isinstance(loaded.stream, RowStream | RecordStream | StreamedRowStream)
     return Task(
         init=network.init,
         loss_fn=lambda params, batch, key: (losses(params, batch, key).mean(), {}),
         stream=loaded.stream,
-        evaluations={"test": test} if loaded.is_held_out else {},
+        evaluations=evaluations,
+        evaluate_file=evaluate_file,
         samples=samples,
         predict=predict,
         example=loaded.test[unit][:1, :-1].astype(np.int32),

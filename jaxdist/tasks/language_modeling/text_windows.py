@@ -1,7 +1,7 @@
 """Cuts documents into windows or paragraphs, of which a tenth is held out."""
 
 from collections.abc import Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import numpy as np
@@ -27,6 +27,11 @@ def documents(
     return tokens.load(reader, None, special._replace(separators=()))._replace(remarks=())
 
 
+def cut(text: np.ndarray, context: int, *, paragraphs: bool) -> np.ndarray:
+    """The windows of a text, or its padded paragraphs: [rows, context + 1]."""
+    return _padded_paragraphs(text.tobytes(), context) if paragraphs else _windows(text, context)
+
+
 def split(
     whole: tokens.Documents, context: int, *, paragraphs: bool, has_tokens: bool
 ) -> tuple[np.ndarray, np.ndarray, int]:
@@ -34,20 +39,16 @@ def split(
     if paragraphs and has_tokens:
         raise Refused("a tokenizer and paragraphs=True: expected bytes; write paragraphs=False")
 
-    def rows(text: np.ndarray) -> np.ndarray:
-        return (
-            _padded_paragraphs(text.tobytes(), context) if paragraphs else _windows(text, context)
-        )
-
-    cut = len(whole.tokens) * 9 // 10
-    train, test = rows(whole.tokens[:cut]), rows(whole.tokens[cut:])
+    rows = partial(cut, context=context, paragraphs=paragraphs)
+    end = len(whole.tokens) * 9 // 10
+    train, test = rows(whole.tokens[:end]), rows(whole.tokens[end:])
     if not len(train) or not len(test):
         raise Refused(
             f"the text has {len(whole.tokens)} {'tokens' if has_tokens else 'bytes'}, too few for "
             f"context={context}: expected at least {10 * (context + 1)}; write a smaller context or give "
             "more text"
         )
-    unseen, copies = tokens.unseen(whole, cut, whole)
+    unseen, copies = tokens.unseen(whole, end, whole)
     return train, rows(unseen.tokens) if copies else test, copies
 
 

@@ -1,7 +1,7 @@
 """Predicts new files, according to the task that a model was trained for."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +9,17 @@ from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.predictions import of_files, of_rows
 from jaxdist.tasks.predictions.results import Results
+
+
+def takes_files(metadata: Mapping[str, Any]) -> bool:
+    """Whether a model with this metadata says how files become its inputs."""
+    return bool({"columns", "inputs", "subwords", "letters"} & {*metadata}) or _takes_images(
+        metadata
+    )
+
+
+def _takes_images(metadata: Mapping[str, Any]) -> bool:
+    return {"classes", "side", "mean"} <= {*metadata} or {"image_shape", "white"} <= {*metadata}
 
 
 def predict_file(
@@ -52,7 +63,7 @@ def predict_file(
         return of_rows.of_table(model, path, given, head_of=head_of, judged=judged)
     if "inputs" in known or "subwords" in known:
         return of_rows.of_texts(model, path, given, judged=judged)
-    if {"classes", "side", "mean"} <= {*known} or {"image_shape", "white"} <= {*known}:
+    if _takes_images(known):
         return of_files.predict_images(model, path, progress)
     if "letters" in known:
         return of_files.predict_audio(model, path, progress, encoding=given.encoding, judged=judged)
