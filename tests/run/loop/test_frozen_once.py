@@ -83,7 +83,7 @@ def test_a_sharded_run_evaluates_microbatches_on_its_mesh_with_the_tasks_own_wei
         return {}
 
     start = {"base": base, "head": np.ones(6, np.float32)}
-    test = perplexity(noting, X[:9], batch_size=7, before=lambda: start)
+    test = perplexity(noting, X[:9] + 1, batch_size=7, before=lambda: start)
     how = jd.Execution(
         accumulate=2,
         model_axes=(("fsdp", 2),),
@@ -96,7 +96,7 @@ def test_a_sharded_run_evaluates_microbatches_on_its_mesh_with_the_tasks_own_wei
     # The checks trace the first batch as it is given. The last microbatch is padded from one row to two.
     assert traces - {(7, ())} == {(4, ("worker",)), (2, ("worker",))}
     for name, head in ("perplexity", outcome.params["head"]), ("perplexity_before", np.ones(6)):
-        expected = np.exp(np.mean((np.float64(X[:9]) @ BASE @ np.asarray(head) - 1) ** 2))
+        expected = np.exp(np.mean((np.float64(X[:9] + 1) @ BASE @ np.asarray(head) - 1) ** 2))
         assert outcome.last[f"test/{name}"] == pytest.approx(expected, rel=1e-5)
     assert is_shared == [True]
 
