@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from support.second_runs import collect_warnings, killed_at_first_save, make_experiment
+from support.second_runs import killed_at_first_save, make_experiment
 
 import jaxdist as jd
 from jaxdist.cli import main
@@ -87,9 +87,8 @@ def test_all_readers_agree(start, state, tmp_path, monkeypatch, capsys):
     assert (row.state, row.finished, row.diverged) == (state, is_complete, state == "diverged")
     notes = jd.compare("runs/seed=0", verbose=False).notes
     assert [state in note for note in notes] == ([] if is_complete else [True])
-    with collect_warnings() as warnings:
+    with contextlib.nullcontext() if is_complete else pytest.raises(jd.Refused, match=state):
         jd.load_model("runs/seed=0")
-    assert [state in x for x in warnings] == ([] if is_complete else [True])
 
     Path(state).unlink()
     STARTS[start]()

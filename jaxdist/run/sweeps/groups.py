@@ -72,7 +72,7 @@ def why_not_grouped(experiment: Experiment) -> str:
     if jax.process_count() > 1:
         return "there are several processes"
     if experiment.execution.model_axes:
-        return "a worker has several devices"
+        return "the config has mesh axes within a worker, or global batches"
     if experiment.execution.compiler_options:
         return "the config sets compiler_options"
     if experiment.task.untrained.mutable or experiment.task.untrained.frozen:
