@@ -41,7 +41,7 @@ def run(
     # Simulated devices must be configured before JAX creates its first array.
     devices = targets.devices(target)
     with planning.shapes_only():
-        loaded = config_file.read(config, arguments, devices=devices and len(devices))
+        loaded = config_file.read(config, arguments, devices=len(devices) if devices else None)
     made = loaded.experiment
     with config_file.naming_flags(loaded), cudnn_attention.without_device():
         mesh = experiment.make_experiment_mesh(made, devices)

@@ -165,15 +165,7 @@ class Experiment(Generic[ModelT]):
         # The other checks are repeated when the run has given the experiment its workers.
         has_workers = self.workers is not None and not has_global_batches(self.task.stream)
         if self.joint is not None and has_workers:
-            from jaxdist.sites.checks import check_joint
-
-            check_joint(
-                self.joint,
-                self.algorithm,
-                steps=self.steps,
-                workers=self.task.stream.workers,
-                clock=self.execution.clock,
-            )
+            check_sites(self, workers=self.task.stream.workers)
         if len(self.task.worker_weights) and has_workers:
             _check_worker_weights(self)
         if self.steps_per_call is not None:
@@ -197,6 +189,19 @@ class Experiment(Generic[ModelT]):
 
     def _set(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)  # the dataclass is frozen
+
+
+def check_sites(experiment: Experiment, *, workers: int) -> None:
+    """Rejects an experiment with `joint` that sites with so many workers cannot train together."""
+    from jaxdist.sites.checks import check_joint  # A run without sites does not import it.
+
+    check_joint(
+        experiment.joint,
+        experiment.algorithm,
+        steps=experiment.steps,
+        workers=workers,
+        clock=experiment.execution.clock,
+    )
 
 
 def _check_workers(experiment: Experiment) -> None:

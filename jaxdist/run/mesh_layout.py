@@ -27,7 +27,7 @@ from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding.state_sharding import devices_per_worker
 from jaxdist.execution.sharding.worker_axis import count_slices
 from jaxdist.processes import threads
-from jaxdist.run.experiment import Experiment
+from jaxdist.run.experiment import Experiment, check_sites
 from jaxdist.run.site_experiment import make_site
 from jaxdist.run.user_layout import UserLayout
 from jaxdist.storage.stored_run import StoredRun
@@ -79,13 +79,9 @@ def lay_out(
 
 def _lay_out_site(experiment: Experiment, workers: int, changes: dict[str, Any]) -> Experiment:
     """The global batches of a site come from its own data, so only its own workers share them."""
-    from jaxdist.sites.checks import check_joint
-
-    joint = experiment.joint
-    assert joint is not None
-    clock = experiment.execution.clock
-    check_joint(joint, experiment.algorithm, steps=experiment.steps, workers=workers, clock=clock)
-    task = _divide_task(experiment, workers // joint.sites)
+    assert experiment.joint is not None
+    check_sites(experiment, workers=workers)
+    task = _divide_task(experiment, workers // experiment.joint.sites)
     return make_site(experiment, task=task, workers=workers, **changes)
 
 

@@ -155,10 +155,9 @@ def grain_shard_options() -> Any:
     def get_options(loader: Any) -> Any:
         return loader._shard_options
 
+    source: Any = [0]
     sampler = grain.samplers.IndexSampler(1, grain.sharding.NoSharding())
-    get_options(
-        grain.DataLoader(data_source=grain.sources.RangeDataSource(0, 1, 1), sampler=sampler)
-    )
+    get_options(grain.DataLoader(data_source=source, sampler=sampler))
     return get_options
 
 

@@ -40,7 +40,7 @@ def list_untested(
         return rows
 
     is_copy = _mark_copies(train_folder, train_files, test_folder, test_files)
-    example = train_folder / train_files[is_copy.argmax()]
+    example = train_folder / train_files[int(is_copy.argmax())]
     found = f"{is_copy.sum():,} training images, such as {example}, are copies of test images"
     if keeps_fault(found, corrected_in=4):
         return rows
