@@ -142,6 +142,9 @@ class Bank(NamedTuple):
     is_anonymous: bool = False
 
 
+Cut = Callable[[Any, int], jax.ShapeDtypeStruct]
+
+
 class Features(NamedTuple):
     """What `jd.execute` has to know about an algorithm to combine it with the other features of a run.
 
@@ -157,6 +160,9 @@ class Features(NamedTuple):
       round_steps: the length of a round. Within one, `trainer.readout` aggregates the workers' models.
       aggregate: `aggregate(delta, step)` -> the aggregate of the workers' model deltas within a round. None
         means their mean, or with `is_robust` their median.
+      shard_shared: `shard_shared(state, cut)` -> the shapes of one worker's shard of `shared`, on which
+        `update` then runs, or None if it needs whole arrays. `cut(x, first_axis)` gives the shape of a shard
+        of a parameter. `Algorithm._replace` drops it together with any function of the step.
     """
 
     is_robust: bool = False
@@ -168,12 +174,15 @@ class Features(NamedTuple):
     waits_for_server: bool = False
     round_steps: int = 1
     aggregate: Callable[[Params, jax.Array], Params] | None = None
+    shard_shared: Callable[[State, Cut], PyTree | None] | None = None
 
 
 REPLACED = (
     "its update was replaced, and sites run outer_step.update instead; wrap the optimizer with optax.chain, "
     "or replace both: algorithm._replace(update=..., outer_step=algorithm.outer_step._replace(update=...))"
 )
+# These make the state, or read it within a step.
+STEP_FUNCTIONS = frozenset({"init", "gradient_at", "update", "active", "alive", "report"})
 
 
 def _drop_stale_fields_on_replace(cls: T) -> T:
@@ -185,6 +194,8 @@ def _drop_stale_fields_on_replace(cls: T) -> T:
         if "update" in changes and "outer_step" not in changes and self.outer_step is not None:
             changes["outer_step"] = None
             features = features._replace(not_joint=REPLACED)
+        if not STEP_FUNCTIONS.isdisjoint(changes):
+            features = features._replace(shard_shared=None)
         return original_replace(self, **{**changes, "features": features})
 
     for name in {"_replace", "__replace__"} & vars(cls).keys():

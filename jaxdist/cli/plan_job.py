@@ -7,10 +7,11 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
+from jax.sharding import AbstractMesh
 
 from jaxdist.data import Stream
 from jaxdist.execution import frozen
-from jaxdist.execution.sharding import state_sharding
+from jaxdist.execution.sharding import shared_shards, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
 from jaxdist.plan.job import Contents, Job, job
@@ -19,6 +20,7 @@ from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
 from jaxdist.run.export.export_memory import predict_export_bytes
 from jaxdist.run.metrics.throughput import examples_in
 from jaxdist.run.predict_scaling import Scaling
+from jaxdist.worker import AXIS
 from jaxdist.worker.shapes import size_bytes
 
 MOST_DEVICES = 512  # The most devices of one worker. Simulating them takes 0.1 s.
@@ -127,6 +129,8 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         gradient_bytes = (gradient_bytes - trained) / parts + 2 * trained
     how = experiment.execution
     shares = experiment.workers * how.accumulate * dict(how.model_axes).get("fsdp", 1)
+    sizes = {**shapes.trainer.mesh.shape, AXIS: experiment.workers}
+    mesh = AbstractMesh(tuple(sizes.values()), tuple(sizes))
     return Contents(
         state=state,
         params=shapes.params,
@@ -138,6 +142,7 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         export_bytes=predict_export_bytes(shapes.trainer, state, experiment.task.metadata),
         frozen_bytes=frozen_bytes,
         can_split_batch=examples_in(shapes.trainer, shapes.batch) > shares,
+        shard_axes=shared_shards.list_axes(shapes.trainer.spec, mesh, state),
     )
 
 

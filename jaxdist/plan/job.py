@@ -2,6 +2,7 @@
 
 Everything follows from shapes and shardings. With k devices for each worker, a device holds the `State.local`
 of one worker and the `State.shared` of all, both divided by the devices over which the model is split.
+The workers of DiLoCo may shard `State.shared` among themselves too.
 
 A checkpoint has every array once. Each process writes its own part of it: of an array that several devices
 hold, each writes an equal part if one of its axes can be divided by their number, else the first writes it.
@@ -9,6 +10,8 @@ hold, each writes an equal part if one of its axes can be divided by their numbe
 
 import math
 from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import zip_longest
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -17,6 +20,7 @@ from jaxdist.algorithms.base import State, size_bytes
 from jaxdist.plan.costs import Layout
 from jaxdist.type_aliases import Params
 from jaxdist.utils.text_tables import aligned, format_bytes
+from jaxdist.worker.shapes import ceil_div
 
 # The host memory of JAX, its compiler and the programs, as measured in tests/processes/test_large_models.py.
 PROCESS_BYTES = 0.5e9
@@ -53,6 +57,7 @@ class Contents(NamedTuple):
       export_bytes: the memory of the host that exports the model.
       frozen_bytes: the part of the parameters that is frozen, which a device holds only in the state.
       can_split_batch: whether a device computes more than one example at a time.
+      shard_axes: the axis along which the workers shard each leaf of `state.shared`; empty if there is none.
     """
 
     state: State
@@ -65,6 +70,7 @@ class Contents(NamedTuple):
     export_bytes: float
     frozen_bytes: float = 0.0
     can_split_batch: bool = True
+    shard_axes: Sequence[int | None] = ()
 
 
 class CompiledStep(NamedTuple):
@@ -135,7 +141,13 @@ def job(
     workers, chips = layout.workers_in_slice * layout.slices, layout.chips
     on_host = min(layout.chip.host.chips, workers * chips)
     hosts = -(-workers * chips // on_host)
-    state = state_share(contents.state, workers=workers, chips=chips, on_host=on_host)
+    state = state_share(
+        contents.state,
+        workers=workers,
+        chips=chips,
+        on_host=on_host,
+        shard_axes=contents.shard_axes,
+    )
     params, batch = size_bytes(contents.params), contents.batch_bytes
     if step is None:
         peak = state.device + (contents.gradient_bytes + batch) / chips
@@ -172,7 +184,9 @@ def job(
     )
 
 
-def state_share(state: State, *, workers: int, chips: int, on_host: int) -> Share:
+def state_share(
+    state: State, *, workers: int, chips: int, on_host: int, shard_axes: Sequence[int | None] = ()
+) -> Share:
     """The bytes of a state in a checkpoint, on a device, and written by one host.
 
     Args:
@@ -180,6 +194,7 @@ def state_share(state: State, *, workers: int, chips: int, on_host: int) -> Shar
       workers: number of workers.
       chips: number of devices of a worker.
       on_host: number of devices of a host.
+      shard_axes: see `Contents`.
 
     Example:
       >>> import jax.numpy as jnp
@@ -187,17 +202,19 @@ def state_share(state: State, *, workers: int, chips: int, on_host: int) -> Shar
       >>> state_share(state, workers=4, chips=1, on_host=2)
       Share(total=16404.0, device=4404.0, written=8204.0)
     """
-    shares = [
-        _share(x, workers=workers, chips=chips, on_host=on_host, local=local)
-        for tree, local in (((state.step, state.shared), False), (state.local, True))
-        for x in jax.tree.leaves(tree)
-        if x.size
-    ]
+    share = partial(_share, workers=workers, chips=chips, on_host=on_host)
+    shared = zip_longest(jax.tree.leaves(state.shared), shard_axes)
+    shares = [share(x, axis, local=False) for x, axis in [(state.step, None), *shared] if x.size]
+    shares += [share(x, None, local=True) for x in jax.tree.leaves(state.local) if x.size]
     return Share(*(float(sum(part)) for part in zip(*shares, strict=True)))
 
 
-def _share(x: Any, *, workers: int, chips: int, on_host: int, local: bool) -> Share:
+def _share(
+    x: Any, shard_axis: int | None, *, workers: int, chips: int, on_host: int, local: bool
+) -> Share:
     shard = [*x.sharding.shard_shape(x.shape)]
+    if shard_axis is not None:
+        shard[shard_axis] = ceil_div(shard[shard_axis], workers)
     if local:
         shard[0] = 1  # each device has the rows of one worker
     held = math.prod(shard) * x.dtype.itemsize

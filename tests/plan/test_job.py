@@ -5,6 +5,7 @@ import json
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 import pytest
 import runs
@@ -118,6 +119,26 @@ def test_a_state_takes_on_each_device_the_bytes_of_its_shapes(method, fsdp):
     assert {*held.values()} == {share.device}
     assert share.total == whole
     assert whole / (2 * fsdp) <= share.written < whole
+
+
+def test_a_plan_counts_the_shards_of_the_outer_state():
+    def loss(params, batch):
+        return jnp.mean((batch @ params) ** 2)
+
+    stream = jd.data.Stream(
+        np.ones((8, 4096), np.float32), [[i] for i in range(8)], batch_size=1, seed=0
+    )
+    experiment = jd.Experiment(
+        algorithm=jd.diloco(optax.sgd(0.1), optax.sgd(0.7, momentum=0.9), period=4),
+        task=jd.tasks.Task(init=lambda key: jnp.zeros((4096, 4096)), loss_fn=loss, stream=stream),
+        steps=4,
+        workers=8,
+    )
+    contents = plan_job.contents_of(experiment, plan_job.run_shapes(experiment), gradient_bytes=0)
+    needed = job(contents, costs.lay_out("h100:8", 8), step_seconds=1, store_bandwidth=1e9)
+    model_bytes = 4 * 4096**2
+    assert needed.step_bytes / model_bytes == pytest.approx(1 + 2 / 8, abs=0.01)
+    assert needed.checkpoint_bytes / model_bytes == pytest.approx(8 + 2)
 
 
 @pytest.mark.medium

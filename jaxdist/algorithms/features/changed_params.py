@@ -15,7 +15,7 @@ from jaxdist.algorithms.decentralized.gradient_tracking import GradientTrackingL
 from jaxdist.algorithms.decentralized.push_sum import CompressedPushSumLocal, PushSumLocal
 from jaxdist.algorithms.features.decays import read_last_decay
 from jaxdist.algorithms.features.ema import Averaged, sends_nothing
-from jaxdist.algorithms.local_updates import privacy
+from jaxdist.algorithms.local_updates import outer_shards, privacy
 from jaxdist.algorithms.periodic import when
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
 from jaxdist.communication import reduction
@@ -152,10 +152,10 @@ def _move_global_model(algorithm: Algorithm, state: State, params: Params) -> St
 
     def move(model: Params) -> Params:
         mean_change = reduction.mean(optax.tree.sub(new_point, point))
-        return optax.apply_updates(model, mean_change)
+        return optax.apply_updates(model, outer_shards.shard_like(mean_change, model))
 
     def move_if_changed(model: Params) -> Params:
-        is_at_model = jax.tree.map(jnp.array_equal, point, model)
+        is_at_model = jax.tree.map(jnp.array_equal, point, outer_shards.gather_like(model, point))
         is_unchanged = jax.tree.map(_is_rounded, new_point, point)
         flags = ~jnp.array([is_at_model, is_unchanged]).all(1)
         drifted_workers, changed_workers = worker.sum(flags.astype(jnp.int32))

@@ -56,6 +56,7 @@ def compose(
     Raises:
       Refused: two of the features cannot be combined.
     """
+    shard_shared = algorithm.features.shard_shared
     if clock is not None:
         algorithm = timed(algorithm, clock, network)
     composed = personal.with_personal(algorithm, untrained.personal)
@@ -64,7 +65,7 @@ def compose(
     outer = composed.outer_step
     if outer is not None:
         outer = outer._replace(update=_guard_update(algorithm, outer.update))
-    return composed._replace(
+    composed = composed._replace(
         init=partial(_init, algorithm, composed.init),
         update=_guard_update(algorithm, composed.update),
         readout=partial(_readout, algorithm, is_deployed=True),
@@ -72,6 +73,8 @@ def compose(
         evaluated_at=partial(_read_worker_model, algorithm),
         outer_step=outer,
     )
+    # The wrappers that were added here work with shards of the global model too.
+    return composed._replace(features=composed.features._replace(shard_shared=shard_shared))
 
 
 def with_all_steps(composed: Algorithm) -> Algorithm:

@@ -9,6 +9,7 @@ import optax
 
 from jaxdist.algorithms.base import (
     Algorithm,
+    Cut,
     Features,
     State,
     apply,
@@ -16,6 +17,7 @@ from jaxdist.algorithms.base import (
     local_init,
     refuse_others,
 )
+from jaxdist.algorithms.local_updates import outer_shards
 from jaxdist.algorithms.local_updates.outer_step import outer_step, with_aggregator, with_local
 from jaxdist.algorithms.optax_tools.optimizer_states import keeps_moments
 from jaxdist.algorithms.optax_tools.skipped_steps import (
@@ -108,7 +110,9 @@ def diloco(
     Communication:
       One all-reduce every `period` steps, of the model delta in at least float32: size(params) bytes for
       float32 parameters, twice that for bfloat16 ones. With a compressor, its payload instead, as in
-      `all_reduce`. A readout within a round is one more all-reduce.
+      `all_reduce`. A readout within a round is one more all-reduce. If the workers shard z and the state of
+      `outer` (docs/scale/sharding.md), an all-to-all and an all-gather move the bytes of the all-reduce, and
+      a readout gathers z.
 
     Example:
       >>> import jaxdist as jd
@@ -145,6 +149,9 @@ def diloco(
     rounds = outer_step(inner, period, partial(_apply_outer, outer))
 
     def synchronize(state: State, *, key: jax.Array, t: jax.Array) -> State:
+        if outer_shards.has_shards(state.shared.params, state.local.params):
+            return _synchronize_shards(outer, state)
+
         # d = 1/W sum_i (z - x_i)
         d_i = rounds.displacement(state)
         old_residual = reduction.Residual(state.shared.residual, state.local.residual)
@@ -179,6 +186,7 @@ def diloco(
     if compressor is None and not isinstance(reducer, PowerSGD):
         site_rounds = with_aggregator(rounds, reducer)
 
+    is_exact = compressor is None and reducer is None
     return Algorithm(
         name="diloco",
         init=init,
@@ -198,8 +206,32 @@ def diloco(
         rooms=(DilocoShared, DilocoLocal),
         outer_step=site_rounds,
         inner=inner,
-        features=Features(is_robust=is_robust, readout_period=period, round_steps=period),
+        features=Features(
+            is_robust=is_robust,
+            readout_period=period,
+            round_steps=period,
+            # A compressed message is that of a whole delta, so each worker needs all of z.
+            shard_shared=partial(_shard_shared, outer) if is_exact else None,
+        ),
     )
+
+
+def _shard_shared(
+    outer: optax.GradientTransformation, state: State, cut: Cut
+) -> DilocoShared | None:
+    """See `Features.shard_shared`."""
+    z = jax.tree.map(lambda x: cut(x, 0), state.shared.params)
+    if not outer_shards.runs_on_shards(outer, state.shared.params, z):
+        return None
+    return DilocoShared(z, cached_eval_shape(outer.init, z))
+
+
+def _synchronize_shards(outer: optax.GradientTransformation, state: State) -> State:
+    """The outer step of a worker that holds only a shard of the shared state."""
+    x = state.local.params
+    shared = _apply_outer(outer, outer_shards.average_deltas(state.shared.params, x), state.shared)
+    x = outer_shards.gather_like(shared.params, x)
+    return with_local(state, params=x)._replace(shared=shared)
 
 
 def _apply_outer(

@@ -290,12 +290,17 @@ def init_outer_states(
     outer: optax.GradientTransformation, params: Params, members: list[list[Piece]]
 ) -> list[PyTree]:
     """The initial state of the outer optimizer for each fragment."""
-    leaves, structure = jax.tree.flatten(params)
-    fragments = [
-        _mask_other_leaves(structure, take_pieces(leaves, pieces), pieces) for pieces in members
-    ]
     return [
-        _to_checkpoint_structure(outer, fragment, outer.init(fragment)) for fragment in fragments
+        _to_checkpoint_structure(outer, fragment, outer.init(fragment))
+        for fragment in split_fragments(params, members)
+    ]
+
+
+def split_fragments(params: Params, members: list[list[Piece]]) -> list[Params]:
+    """The parameters of each fragment, as its outer optimizer gets them."""
+    leaves, structure = jax.tree.flatten(params)
+    return [
+        _mask_other_leaves(structure, take_pieces(leaves, pieces), pieces) for pieces in members
     ]
 
 

@@ -11,6 +11,7 @@ import optax
 from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    Cut,
     Features,
     State,
     Variants,
@@ -19,6 +20,7 @@ from jaxdist.algorithms.base import (
     local_init,
     refuse_others,
 )
+from jaxdist.algorithms.local_updates import outer_shards
 from jaxdist.algorithms.local_updates.fragments import (
     FragmentSchedule,
     Layers,
@@ -30,6 +32,7 @@ from jaxdist.algorithms.local_updates.fragments import (
     piece_shapes,
     put_pieces,
     record_sent,
+    split_fragments,
     step_pieces,
     switch_fragment,
     take_pieces,
@@ -155,6 +158,7 @@ def streaming_diloco(
       One all-reduce every period / F steps, of one fragment's model delta in at least float32: about
       size(params) / F bytes for float32 parameters. With a compressor, its payload instead, as in
       `all_reduce`. The readout is z after whole periods, and otherwise the workers' mean: one all-reduce.
+      The workers shard the shared state as in `diloco`, unless `overlap=True` hides a delayed exchange.
 
     Example:
       >>> import jaxdist as jd
@@ -285,8 +289,30 @@ def _streaming(
         variants=Variants(turns.fragments + 1, turns.branch_to_send) if turns.delay else None,
         rooms=(StreamingDilocoShared, StreamingDilocoLocal),
         inner=inner,
-        features=Features(readout_period=turns.spacing, round_steps=turns.period),
+        features=Features(
+            readout_period=turns.spacing,
+            round_steps=turns.period,
+            shard_shared=partial(_shard_shared, outer, fragments) if compressor is None else None,
+        ),
     )
+
+
+def _shard_shared(
+    outer: optax.GradientTransformation, fragments: int | Layers | PyTree, state: State, cut: Cut
+) -> StreamingDilocoShared | None:
+    """See `Features.shard_shared`. A leaf whose rows belong to several fragments keeps all of them."""
+    whole = _readout(state)
+    members = assign_pieces(whole, fragments)
+    keeps_rows = {piece.leaf for pieces in members for piece in pieces if piece.rows is not None}
+    z: list[Any] = [cut(x, 1 if i in keeps_rows else 0) for i, x in enumerate(state.shared.params)]
+    shards = jax.tree.structure(whole).unflatten(z)
+
+    split = partial(jax.eval_shape, partial(split_fragments, members=members))
+    if not all(map(partial(outer_shards.runs_on_shards, outer), split(whole), split(shards))):
+        return None
+    outer_states = jax.eval_shape(partial(init_outer_states, outer, members=members), shards)
+    in_flight = z if state.shared.in_flight else []
+    return StreamingDilocoShared(z, outer_states, in_flight, state.shared.residual)
 
 
 def _bytes_per_step(
@@ -424,7 +450,12 @@ class _Exchange:
     def _send(self, p: int, carry: PyTree, *, x: Leaves, z: Leaves) -> PyTree:
         """d_p = z_p - 1/W sum_j x_jp. The carry is d, and the shared and local state of the compressor."""
         d, shared_residual, local_residual = carry
-        d_ip = piece_deltas(z, x, self.members[p])
+        pieces = self.members[p]
+        if outer_shards.has_shards(z, x):
+            d_p = outer_shards.average_deltas(take_pieces(z, pieces), take_pieces(x, pieces))
+            return self._put_delta(p, d, d_p), shared_residual, local_residual
+
+        d_ip = piece_deltas(z, x, pieces)
         old_residual = reduction.Residual(shared_residual[p], local_residual[p])
         earlier_messages = self.turns.count_earlier_messages(
             p, self.state.step + self.turns.lead_steps
@@ -453,6 +484,7 @@ class _Exchange:
         )
 
         z = put_pieces(z, pieces, z_p)
+        z_p = outer_shards.gather_like(z_p, piece_shapes(x, pieces))
         x = merge_pieces(x, pieces, z_p, self.blend, sent_x)
         return z, _replace_item(outer_states, p, outer_state), x
 

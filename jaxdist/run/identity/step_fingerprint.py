@@ -199,7 +199,9 @@ def _trace_with_stand_in(
     execution = spec.execution._replace(
         finite=False, gradient_norm=False, learning_rate=False, sharding=None
     )
+    features = spec.algorithm.features._replace(shard_shared=None)
     spec = spec._replace(
+        algorithm=spec.algorithm._replace(features=features),
         loss=make_local_loss(stand_in, execution),
         alone=spec.workers == mesh.size,
         execution=execution,
