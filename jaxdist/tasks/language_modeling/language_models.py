@@ -183,7 +183,10 @@ def _initial(
     """The parameters of a module of Linen, with the matrices of LoRA if they have a rank."""
     tokens = jnp.zeros((1, context), jnp.int32)
     stored = partial(_as_dtype, dtype=adapter.frozen_dtype)
-    if params is None and isinstance(model, Llama):  # compiled, it skips the forward pass
+    if _is_function(params):
+        with jax.ensure_compile_time_eval():  # It reads arrays, also while `init` is traced.
+            params = params()
+    elif params is None and isinstance(model, Llama):  # compiled, it skips the forward pass
         params = jax.jit(lambda key, x: stored(model.init(key, x)["params"]))(key, tokens[:, :1])
     elif params is None:
         params = model.init(key, tokens, **arguments(tokens))["params"]

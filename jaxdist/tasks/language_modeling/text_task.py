@@ -126,7 +126,8 @@ def text(
       tokenizer: a `tokenizers.Tokenizer`, or a tokenizer of transformers; the files may then be larger than
         memory. None means that texts are read as bytes.
       params: the parameters to start from. None means random ones. If they have LoRA matrices, as after
-        `load_pretrained(name, adapter=...)`, only these are trained.
+        `load_pretrained(name, adapter=...)`, only these are trained. To tune all weights of a Linen module,
+        it may be a function that loads them, so that the task keeps no copy during the training.
       lora_rank: if at least 1, only LoRA matrices of this rank are trained, and the model's own weights are
         frozen; see `jd.models.lora`. The parameters are then `{"base": params, "lora": matrices}`.
       context: the number of tokens that a row predicts. None means the model's context, for a `Llama` at

@@ -1,5 +1,7 @@
 """The defaults and the optimizers of configs/language_model.py."""
 
+import gc
+import weakref
 from unittest import mock
 
 import jax
@@ -12,6 +14,7 @@ from support.source_tree import ROOT
 import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.config import config_module
+from jaxdist.run.experiment import initializer, trainer_of
 
 CONFIG = config_module.load(ROOT / "configs" / "language_model.py")
 
@@ -116,6 +119,19 @@ def test_a_streaming_site_gets_its_options(standard_promotion):
     assert experiment.algorithm.outer_step.delay == 7
     params = jax.eval_shape(experiment.task.init, jax.random.key(0))
     assert jax.eval_shape(experiment.algorithm.init, params).local.sent is not None
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("fsdp", [1, 2])
+def test_the_task_keeps_no_weights_that_a_run_trains_and_loads_them_again(files, fsdp):
+    experiment = CONFIG.experiment(fsdp=fsdp, workers=1, **files)
+    loaded = weakref.ref(experiment.task.init(jax.random.key(0))["token_embedding"])
+    gc.collect()
+    assert loaded() is None
+
+    trainer = trainer_of(experiment)
+    params = trainer.readout(trainer.init(initializer(experiment)))
+    jax.tree.map(np.testing.assert_array_equal, params, random_params(MODEL))
 
 
 @pytest.mark.slow
