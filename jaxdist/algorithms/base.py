@@ -163,6 +163,7 @@ class Features(NamedTuple):
       shard_shared: `shard_shared(state, cut)` -> the shapes of one worker's shard of `shared`, on which
         `update` then runs, or None if it needs whole arrays. `cut(x, first_axis)` gives the shape of a shard
         of a parameter. `Algorithm._replace` drops it together with any function of the step.
+      is_site: whether `update` takes only the local steps of a site, which leave the outer state as it is.
     """
 
     is_robust: bool = False
@@ -175,6 +176,7 @@ class Features(NamedTuple):
     round_steps: int = 1
     aggregate: Callable[[Params, jax.Array], Params] | None = None
     shard_shared: Callable[[State, Cut], PyTree | None] | None = None
+    is_site: bool = False
 
 
 REPLACED = (

@@ -48,7 +48,8 @@ def _group_by_devices(arrays: Iterable[jax.Array]) -> list[list[jax.Array]]:
 @jax.jit
 def _has_nan(arrays: list[jax.Array]) -> jax.Array:
     """Checks arrays for NaN in one fused program, which allocates no mask of an array's size."""
-    return jnp.stack([jnp.isnan(x).any() for x in arrays]).any()
+    on_devices = (jax.device_put(x, jax.memory.Space.Device) for x in arrays)
+    return jnp.stack([jnp.isnan(x).any() for x in on_devices]).any()
 
 
 def _describe_first_worker(name: str, x: jax.Array) -> str:

@@ -8,7 +8,8 @@ import jax
 from jax.sharding import Mesh
 
 from jaxdist.algorithms.base import State
-from jaxdist.execution import debug_nans, flat_state, frozen, program
+from jaxdist.algorithms.features.partition import get_frozen_arrays
+from jaxdist.execution import debug_nans, flat_state, frozen, outer_on_host, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.page_advisor import PageAdvisor
 from jaxdist.execution.sharding.global_batches import enter_layout
@@ -61,8 +62,13 @@ class StepDispatcher:
         is_newest: bool,
     ) -> tuple[State, Metrics]:
         """Starts one step, or with `leading=1` a scan of steps, on arguments that have been checked."""
+        outer_arrays = []
+        if self._spec.algorithm.features.is_site:
+            outer_arrays = outer_on_host.list_outer_arrays(state)
+        choose_program = partial(_choose_program, programs, outer_arrays)
+
         if debug_nans.is_requested(state):
-            step = _choose_program(programs, state, leading=0)
+            step = choose_program(state, leading=0)
             with enter_layout(self._spec, batch, leading=leading):
                 return debug_nans.run_checked(
                     self._spec,
@@ -74,7 +80,7 @@ class StepDispatcher:
                 )
 
         def call_program(state: State, batch: PyTree) -> tuple[State, Metrics]:
-            compiled = self._keep_to_one_mesh(_choose_program(programs, state, leading=leading))
+            compiled = self._keep_to_one_mesh(choose_program(state, leading=leading))
             if on_host:
                 compiled = partial(call_from_host, compiled)
             if self._page_advisor is None:
@@ -110,8 +116,13 @@ class StepDispatcher:
             del self._losses_in_flight[:STEPS_BETWEEN_WAITS]
 
 
-def _choose_program(programs: program.Programs, state: State, *, leading: int) -> Any:
-    """The jitted step, or with `leading=1` the scan, which must not donate frozen arrays."""
+def _choose_program(
+    programs: program.Programs, outer_arrays: list[jax.Array], state: State, *, leading: int
+) -> Any:
+    """The jitted step, or with `leading=1` the scan, which must donate neither these nor frozen arrays."""
+    if outer_arrays:
+        kept = [*outer_arrays, *jax.tree.leaves(get_frozen_arrays(state))]
+        return partial(programs.local_steps if leading else programs.local_step, kept)
     if frozen.has_frozen_arrays(state):
         return programs.sharing_steps if leading else programs.sharing_step
     return programs.steps if leading else programs.step

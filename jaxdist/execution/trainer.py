@@ -14,7 +14,7 @@ from jaxdist.adapter.split_model import merge, split
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
-from jaxdist.execution import detectors, frozen, interrupts, program
+from jaxdist.execution import detectors, frozen, interrupts, outer_on_host, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.same_batches import SameBatches
 from jaxdist.execution.checks.trainer_checks import TrainerChecks
@@ -480,10 +480,12 @@ class Trainer:
 
         shapes = jax.eval_shape(lambda tree: tree, batch)
         shardings = self._placer.make_shardings(batch, leading=0, for_step=True)
-        return self.compiled.lower(
-            self._move_step_back(self._fit_loss_scale(state)),
-            program.with_shardings(shapes, shardings),
-        )
+        batch = program.with_shardings(shapes, shardings)
+        state = self._move_step_back(self._fit_loss_scale(state))
+        outer_arrays = outer_on_host.list_outer_arrays(state)
+        if self.algorithm.features.is_site and outer_arrays:
+            return self.programs.local_step.lower(outer_arrays, state, batch)
+        return self.compiled.lower(state, batch)
 
     @under_any_mesh
     def bytes_sent(self, state: State) -> int | None:

@@ -8,7 +8,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.checkpoint.host_copies import SMALL_BYTES, shard_bytes
-from jaxdist.execution import frozen
+from jaxdist.execution import frozen, outer_on_host
 from jaxdist.execution.program import param_shardings, with_shardings
 from jaxdist.execution.sharding.sharded_init import TracedParams, existing_arrays
 from jaxdist.execution.sharding.state_sharding import parameter_axes
@@ -77,6 +77,10 @@ def announcement(
     on_host = size_bytes(
         [x for x in (*changing, *fixed) if hasattr(x, "dtype") and not isinstance(x, jax.Array)]
     )
+    if trainer.algorithm.features.is_site:
+        outer_bytes = sum(map(shard_bytes, outer_on_host.list_outer_arrays(state)))
+        held -= outer_bytes
+        on_host += outer_bytes * len(trainer.mesh.local_devices)
     model = jax.eval_shape(trainer.programs.readout, state)
     where = param_shardings(trainer.spec, trainer.mesh, model, trainer.spec.axes.layouts)
     readout = sum(

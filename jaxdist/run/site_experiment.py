@@ -78,6 +78,7 @@ def make_site(experiment: Experiment, *, task: Task, workers: int, **changes: An
             update=outer.update,
             outer_step=outer,
             variants=None,
+            features=experiment.algorithm.features._replace(rebuild=None, is_site=True),
         ),
         task=task._replace(evaluations=evaluations),
         workers=len(mine),

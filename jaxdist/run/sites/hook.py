@@ -9,6 +9,7 @@ from typing import Any
 from jaxdist.algorithms.base import State
 from jaxdist.dp_sgd.budget import Budget
 from jaxdist.errors import Refused
+from jaxdist.execution import outer_on_host
 from jaxdist.processes import first_process
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
@@ -247,6 +248,7 @@ class SiteHook:
 
     def after_step(self, state: State, step: int, stop: StopRequested) -> HookResult:
         """Exchanges updates with the other sites, and takes the outer step."""
+        state = outer_on_host.move_to_devices(state)
         return self._make_result(*self._exchange.after_step(state, step, stop))
 
     def checkpoint_extra(self, step: int) -> dict[str, Any]:
@@ -260,6 +262,8 @@ class SiteHook:
         self._position = position
         is_over = position.is_stopped_early or outcome.step >= self._protocol.steps
         pooled = prefix_pooled(outcome.evaluation.metrics) if outcome.evaluation else {}
+        if not (is_over or outcome.is_interrupted):
+            state = outer_on_host.move_to_host(state)
         return HookResult(
             state,
             outcome.step,

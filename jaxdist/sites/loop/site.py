@@ -22,6 +22,7 @@ from jaxdist.adapter.structure import Flat
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.errors import Refused
+from jaxdist.execution import outer_on_host
 from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
@@ -402,7 +403,8 @@ class Site:
         """Sends and applies what is due, and returns the model and the step to continue with."""
         if not self.metrics or self.step == self._config.steps:
             input_checks.check_frozen(self._frozen, model, self._untrained)
-        state = self._model.insert(self._model.read(flat), self._require_state(), self.step)
+        state = outer_on_host.move_to_devices(self._require_state())
+        state = self._model.insert(self._model.read(flat), state, self.step)
         state, outcome = self._exchange.after_step(state, self.step, self._should_stop)
         if outcome.is_interrupted:
             if self._config.keeps_outer:
@@ -608,7 +610,7 @@ class Site:
             self.metrics = {**self.metrics, **traffic.as_metrics(exchange.traffic)}
             self._initial.remove()
             return self._model.read_final_model(state, self._algorithm)
-        arrays, self._state = self._model.extract(state)
+        arrays, self._state = self._model.extract(outer_on_host.move_to_host(state))
         return arrays
 
     def _find_first_exchange(self, steps: range) -> int:
