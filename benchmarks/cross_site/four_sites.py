@@ -34,13 +34,14 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks.convergence import curves
-from benchmarks.cross_site.link_rates import FLOAT32_BITS, INT4_BITS, RECIPE, count_ring_bits
+from benchmarks.cross_site.link_rates import RECIPE
 from benchmarks.cross_site.real_sites import train_sites
 from benchmarks.cross_site.recipe_trials import format_losses
 from benchmarks.cross_site.site_tuning import CHOSEN, CONFIG, FOLDER, SITES, SMALL, Options, train
 from benchmarks.harness.provenance import load_or_run
 from benchmarks.harness.site_network import ROOT, isolated
 from jaxdist.errors import Refused
+from jaxdist.plan.site_rounds import FLOAT32_BITS, INT4_BITS, count_ring_bits
 from jaxdist.run.config import config_module
 from jaxdist.utils.arguments import check_count
 

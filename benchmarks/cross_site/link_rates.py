@@ -5,7 +5,7 @@
 
 The sites train with `--recipe one_bit`. Each has a link of its own, with the same rate in both directions,
 and without latency, headers or snapshots. Data parallelism has a ring all-reduce that overlaps perfectly with
-the step.
+the step. The formulas are those of `jaxdist plan`.
 """
 
 import math
@@ -13,20 +13,16 @@ import sys
 
 from benchmarks.cross_site.site_tuning import CONFIG, SITES
 from jaxdist.errors import Refused
+from jaxdist.plan import site_rounds
 from jaxdist.run.config import command_line, config_module
 
 RECIPE = "one_bit"
-# The bits of each parameter in a message. Blocks of four-bit numbers also have a scale.
-FLOAT32_BITS, INT4_BITS, SIGN_BITS = 32, 4.5, 1
-
-
-def count_ring_bits(parameters: float, bits: float, sites: int) -> float:
-    """What a site sends in one ring all-reduce. It receives as much at the same time.
-
-    >>> count_ring_bits(1000, 32, sites=4)
-    48000.0
-    """
-    return 2 * (sites - 1) / sites * parameters * bits
+ROWS = (
+    "A: from this rate on, float32 gradients never wait",
+    "B: from this rate on, four-bit gradients never wait",
+    "C: from this rate on, the sites never wait",
+    "D: below this rate, one site with all the data finishes first",
+)
 
 
 def compute_h100_step_seconds(parameters: float) -> float:
@@ -37,43 +33,6 @@ def compute_h100_step_seconds(parameters: float) -> float:
     """
     operations = 6 * parameters * 131_072
     return operations / (8 * 0.4 * 989e12)
-
-
-def compute_rates(
-    parameters: float, step_seconds: float, *, sites: int, period: int, delay: int
-) -> dict[str, float]:
-    """The rates in bits per second at which the order of the alternatives changes.
-
-    >>> rates = compute_rates(1000, 1.0, sites=4, period=6, delay=5)
-    >>> [round(rate) for rate in rates.values()]
-    [48000, 6750, 800, 174]
-    """
-    float32_bits = count_ring_bits(parameters, FLOAT32_BITS, sites)
-    int4_bits = count_ring_bits(parameters, INT4_BITS, sites)
-    # In a round, a site uploads its signs, and then downloads those of all others.
-    round_bits = sites * parameters * SIGN_BITS
-
-    # A round of waiting sites is an exchange, and the steps that do not overlap with it.
-    single_site_seconds = sites * period * step_seconds
-    longest_exchange = single_site_seconds - (period - delay) * step_seconds
-    return {
-        "A: from this rate on, float32 gradients never wait": float32_bits / step_seconds,
-        "B: from this rate on, four-bit gradients never wait": int4_bits / step_seconds,
-        "C: from this rate on, the sites never wait": round_bits / (delay * step_seconds),
-        "D: below this rate, one site with all the data finishes first": round_bits
-        / longest_exchange,
-    }
-
-
-def format_rate(bits_per_second: float) -> str:
-    """A rate with two digits.
-
-    >>> format_rate(193.2e9), format_rate(0.4567e6)
-    ('190 Gbit/s', '0.46 Mbit/s')
-    """
-    unit, size = ("Gbit/s", 1e9) if bits_per_second >= 1e9 else ("Mbit/s", 1e6)
-    rounded = float(f"{bits_per_second / size:.2g}")
-    return f"{rounded:g} {unit}"
 
 
 def format_rates(
@@ -93,17 +52,21 @@ def format_rates(
         raise Refused(f"--sites {sites}: expected at least 2")
 
     recipe = config_module.load(CONFIG).RECIPES[RECIPE]
-    training = {"sites": sites, "period": recipe["period"], "delay": recipe["delay"]}
-    given = compute_rates(parameters, step_seconds, **training)
-    large = compute_rates(1e9, compute_h100_step_seconds(1e9), **training)
 
+    def format_column(parameters: float, step_seconds: float) -> list[str]:
+        schedule = site_rounds.Schedule(recipe["period"], recipe["delay"], step_seconds)
+        round_bits = site_rounds.count_transfers(sites) * parameters * site_rounds.SIGN_BITS
+        rates = site_rounds.compute_rates(parameters, round_bits, schedule, sites=sites)
+        return [site_rounds.format_rate(rate) for rate in rates if rate is not None]
+
+    given = format_column(parameters, step_seconds)
+    large = format_column(1e9, compute_h100_step_seconds(1e9))
     lines = [
         f"| computed for {sites} sites, each with its own link | {parameters:,.0f} parameters, "
         f"steps of {step_seconds:g} s | 1B parameters, eight H100s a site |",
         "|---|--:|--:|",
     ]
-    for name in given:
-        lines.append(f"| {name} | {format_rate(given[name])} | {format_rate(large[name])} |")
+    lines += [f"| {' | '.join(cells)} |" for cells in zip(ROWS, given, large, strict=True)]
     return "\n".join(lines)
 
 

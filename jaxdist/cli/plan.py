@@ -1,7 +1,7 @@
 """jaxdist plan: predicts step times and needs of a config on other hardware, or checks whether it fits."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from json import dumps
 from pathlib import Path
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from jaxdist.run.predict_scaling import Scaling
 
 WORKERS = (64, 256, 1024, 4096)
+SITE_NETWORK = "1Gbit/s"
 
 
 def run(
@@ -40,6 +41,8 @@ def run(
     failures_per_hour: Annotated[float | None, FAILURES] = None,
     restart_seconds: Annotated[float, SECONDS] = 300.0,
     save_seconds: Annotated[float, SECONDS] = 0.5,
+    network: str | None = None,
+    step_seconds: Annotated[float | None, SECONDS] = None,
 ) -> int:
     """Predict the step times and resource needs of a config on other hardware, or check that it fits.
 
@@ -48,7 +51,7 @@ def run(
       target: a chip and the shape of a whole slice, for example v5e:4x4, v5litepod-8, a100:4 or h100:8*2 (two
         hosts)
       workers: the numbers of workers to predict for (default: 64,256,1024,4096; as many as fill a target such
-        as v5litepod-8 or h100:8*2; with --check, that of the config)
+        as v5litepod-8 or h100:8*2; with --check and for a site, that of the config)
       chips_per_worker: the number of chips per worker (default: the devices per worker of the config)
       utilisation: the assumed fraction of the peak FLOP rate (default: 0.4)
       json: also write the result to this file
@@ -60,17 +63,21 @@ def run(
       failures_per_hour: the failure rate of the whole job (default: the rate per host published for Llama 3)
       restart_seconds: the time from a failure to the next step
       save_seconds: the time by which a save delays training, which continues while the checkpoint is written
+      network: for a site, its link to the shared folder: a bandwidth such as 100Mbit/s, or a name from
+        jd.network.PRESETS (default: 1Gbit/s)
+      step_seconds: for a site, the measured time of a step (default: the prediction for the target)
 
     Returns:
       The exit code.
     """
-    from jaxdist.cli import plan_check, plan_job
+    from jaxdist.cli import plan_check, plan_job, plan_site
     from jaxdist.models import planning
     from jaxdist.plan import goodput, predict
     from jaxdist.plan.costs import planned_target
     from jaxdist.run.config import config_file
     from jaxdist.run.predict_scaling import predict_scaling
     from jaxdist.run.repeated_workers import make_scalable
+    from jaxdist.run.reports import network_time
 
     plan_job.simulate_devices()
 
@@ -83,16 +90,22 @@ def run(
         with planning.shapes_only():
             return config_file.read(config, [*arguments, *words], devices=devices).experiment
 
-    experiment = make_scalable(read_experiment)
-
-    _check_can_be_planned(experiment())
-    chips = chips_per_worker or plan_job.devices_per_worker(experiment())
+    made = _read_experiment(read_experiment, workers)
+    _check_not_private(made)
+    experiment = read_experiment if made.joint else make_scalable(read_experiment)
+    if (network or step_seconds) and (check or made.joint is None):
+        flag = "--network" if network else "--step-seconds"
+        printing.refuse(
+            f"{flag} is for the rounds of a site, without --check; leave it out, or give the config its "
+            "--site, --sites and --folder"
+        )
+    chips = chips_per_worker or plan_job.devices_per_worker(made)
     rate = utilisation or predict.UTILISATION
     if check:
-        if chips != plan_job.devices_per_worker(experiment()):
+        if chips != plan_job.devices_per_worker(made):
             printing.refuse(
                 f"--chips-per-worker {chips}: {config} gives each worker "
-                f"{plan_job.devices_per_worker(experiment())}; leave the option out, or change the config's "
+                f"{plan_job.devices_per_worker(made)}; leave the option out, or change the config's "
                 "execution=jd.Execution(model_axes=...)"
             )
         return plan_check.run(
@@ -103,6 +116,30 @@ def run(
             utilisation=rate,
             store_bandwidth=store_bandwidth,
         )
+    if made.joint is not None:
+        if picture or failures_per_hour or len(workers or ()) > 1:
+            printing.refuse(
+                "a site has one prediction: write one number for --workers, which counts those of all sites, "
+                "and leave out --picture and --failures-per-hour"
+            )
+        link = network_time.link(network or SITE_NETWORK, 0.0)
+        assert link is not None
+        plan = plan_site.make_plan(
+            made,
+            target,
+            link.network,
+            chips=chips,
+            utilisation=rate,
+            step_seconds=step_seconds,
+            store_bandwidth=store_bandwidth,
+        )
+        plan_site.show(plan, link.network, title=f"{config} on {target}", steps=made.steps)
+        if json:
+            _write_json(json, {"target": target, "site": plan_site.to_json(plan)})
+        _warn_of_memory([plan.job], target, chips)
+        _warn_of_bfloat16(made, target)
+        return 0
+
     scaling = predict_scaling(
         experiment,
         target,
@@ -131,12 +168,20 @@ def run(
     return 0
 
 
-def _check_can_be_planned(experiment: "Experiment") -> None:
-    if experiment.joint is not None:
-        raise Refused(
-            "plan does not model jd.Joint, so its hosts and its communication would be wrong for sites; "
-            "plan one site without joint, and see docs/sites/slow_links.md for the exchange"
-        )
+def _read_experiment(
+    experiment: "Callable[..., Experiment]", workers: Sequence[int] | None
+) -> "Experiment":
+    """The experiment of the config. A site gets the number of workers, which its sites have to divide."""
+    try:
+        made = experiment()
+    except Refused:
+        if not workers:
+            raise
+        return experiment(workers=workers[0])
+    return experiment(workers=workers[0]) if workers and made.joint is not None else made
+
+
+def _check_not_private(experiment: "Experiment") -> None:
     if experiment.privacy is not None:
         raise Refused(
             "plan does not model differential privacy, which needs more memory, time and communication; "
@@ -267,14 +312,17 @@ def _write(
         for method, count, prediction in scaling.rows
     ]
     lines = {
-        "prediction": True,
         "target": scaling.target,
         "flops": scaling.flops,
         "rows": fields,
         "jobs": [needed._asdict() for needed in jobs],
         "goodput": [share._asdict() for share in shares],
     }
-    paths.replace(file, dumps(lines, indent=1) + "\n")
+    _write_json(file, lines)
+
+
+def _write_json(file: Path, fields: dict[str, Any]) -> None:
+    paths.replace(file, dumps({"prediction": True, **fields}, indent=1) + "\n")
     printing.row("written to", file)
 
 

@@ -9,12 +9,13 @@ import jax
 import numpy as np
 from jax.sharding import AbstractMesh
 
+from jaxdist.cli.plan_site_sizes import trace_sizes
 from jaxdist.data import Stream
 from jaxdist.execution import frozen
 from jaxdist.execution.sharding import shared_shards, state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.plan.costs import lay_out
-from jaxdist.plan.job import Contents, Job, job
+from jaxdist.plan.job import Contents, Job, SiteMemory, job
 from jaxdist.run import batch_loading
 from jaxdist.run.experiment import Experiment, model_shapes, trainer_of
 from jaxdist.run.export.export_memory import predict_export_bytes
@@ -131,6 +132,8 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
     shares = experiment.workers * how.accumulate * dict(how.model_axes).get("fsdp", 1)
     sizes = {**shapes.trainer.mesh.shape, AXIS: experiment.workers}
     mesh = AbstractMesh(tuple(sizes.values()), tuple(sizes))
+    joint = experiment.joint
+    site = SiteMemory() if joint is None else trace_sizes(joint, shapes.trainer, state).memory
     return Contents(
         state=state,
         params=shapes.params,
@@ -143,6 +146,7 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         frozen_bytes=frozen_bytes,
         can_split_batch=examples_in(shapes.trainer, shapes.batch) > shares,
         shard_axes=shared_shards.list_axes(shapes.trainer.spec, mesh, state),
+        site=site,
     )
 
 

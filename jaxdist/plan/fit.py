@@ -72,6 +72,7 @@ def device_memory(job: Job, layout: Layout) -> Iterator[str]:
         "at the start": job.start_bytes,
         "in a step": job.step_bytes,
         "in an evaluation": job.evaluation_bytes,
+        "in an exchange": job.exchange_bytes,
     }
     for moment, needed in moments.items():
         if needed > available:
@@ -80,7 +81,7 @@ def device_memory(job: Job, layout: Layout) -> Iterator[str]:
                 if job.can_split_batch
                 else ", or use shorter or smaller examples"
             )
-            smaller = "" if moment == "at the start" else fix
+            smaller = "" if moment in ("at the start", "in an exchange") else fix
             yield (
                 f"device memory: {moment} each needs {format_bytes(needed)}, and has "
                 f"{format_bytes(available)}; {_fsdp_fix(layout, needed / available)}{smaller}"

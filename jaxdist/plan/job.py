@@ -43,6 +43,20 @@ class Share(NamedTuple):
     written: float
 
 
+class SiteMemory(NamedTuple):
+    """The bytes by which a worker of a site differs from any other, before they are split over its devices.
+
+    Attributes:
+      outer_bytes: the part of its state that is on the host between exchanges.
+      residual_bytes: the residual of error feedback, which is no part of the state.
+      exchange_bytes: what an exchange needs in addition to both.
+    """
+
+    outer_bytes: float = 0.0
+    residual_bytes: float = 0.0
+    exchange_bytes: float = 0.0
+
+
 class Contents(NamedTuple):
     """What a config puts on devices and hosts.
 
@@ -58,6 +72,7 @@ class Contents(NamedTuple):
       frozen_bytes: the part of the parameters that is frozen, which a device holds only in the state.
       can_split_batch: whether a device computes more than one example at a time.
       shard_axes: the axis along which the workers shard each leaf of `state.shared`; empty if there is none.
+      site: the further memory of a site.
     """
 
     state: State
@@ -71,6 +86,7 @@ class Contents(NamedTuple):
     frozen_bytes: float = 0.0
     can_split_batch: bool = True
     shard_axes: Sequence[int | None] = ()
+    site: SiteMemory = SiteMemory()
 
 
 class CompiledStep(NamedTuple):
@@ -102,6 +118,7 @@ class Job(NamedTuple):
       evaluation_bytes: memory of a device in an evaluation whose batches are like those of a step.
       export_bytes: memory of the one host that exports the model.
       can_split_batch: whether a device computes more than one example at a time.
+      exchange_bytes: memory of a device while a site exchanges its message; 0 for any other job.
     """
 
     workers: int
@@ -117,6 +134,7 @@ class Job(NamedTuple):
     evaluation_bytes: float
     export_bytes: float
     can_split_batch: bool = True
+    exchange_bytes: float = 0.0
 
 
 def job(
@@ -149,18 +167,21 @@ def job(
         shard_axes=contents.shard_axes,
     )
     params, batch = size_bytes(contents.params), contents.batch_bytes
+    shards = chips // replicas
+    outer, residual, exchange = (size / shards for size in contents.site)
     if step is None:
-        peak = state.device + (contents.gradient_bytes + batch) / chips
-        step = CompiledStep(state.device, peak)
+        stepped = state.device - outer
+        step = CompiledStep(stepped, stepped + (contents.gradient_bytes + batch) / chips)
     # Parameters that are not split are created on the first device of a host, and then put on the mesh.
     # Otherwise each device creates only its own shards.
-    shards = chips // replicas
     whole = shards == 1
     copied = params - contents.frozen_bytes
-    with_model = max(step.state_bytes, contents.frozen_bytes / shards) + copied / shards
+    all_state = max(step.state_bytes + outer, contents.frozen_bytes / shards)
+    with_model = all_state + copied / shards
     start = with_model + (copied if whole else 0.0)
     resident = contents.examples_bytes if contents.resident else 0.0
-    in_step = step.peak_bytes + resident + WAITING_BATCHES * batch / chips
+    beside_state = resident + WAITING_BATCHES * batch / chips + residual
+    in_step = step.peak_bytes + beside_state
     of_host = on_host / chips
     read = (
         batch * {"all": workers, "workers": max(of_host, 1.0), "devices": of_host}[contents.reads]
@@ -174,13 +195,14 @@ def job(
         step_bytes=in_step,
         save_bytes=in_step,
         host_start_bytes=held + (params if whole else 0.0),
-        host_save_bytes=held + read + state.written,
+        host_save_bytes=held + read + state.written + on_host * outer,
         checkpoint_bytes=state.total,
         save_seconds=state.total / store_bandwidth,
         # The readout takes the place of the gradient, and the activations are at most those of a step.
-        evaluation_bytes=max(in_step, with_model + resident + WAITING_BATCHES * batch / chips),
+        evaluation_bytes=max(in_step, with_model - outer + beside_state),
         export_bytes=PROCESS_BYTES + contents.export_bytes,
         can_split_batch=contents.can_split_batch,
+        exchange_bytes=all_state + beside_state + exchange if exchange else 0.0,
     )
 
 

@@ -65,26 +65,6 @@ def test_runs_of_the_same_new_seeds_are_compared_and_none_is_repeated(tmp_path, 
     assert "| 2.000 (1.000–3.000) |  | 1,440 | 38 | computed |" in text
 
 
-@pytest.mark.parametrize("sites", [2, 4, 9])
-def test_each_rate_is_where_two_ways_of_training_take_equally_long(sites):
-    parameters, step, period, delay = 3e6, 0.7, 6, 4
-
-    def time_sites(rate):
-        exchange = parameters / rate + (sites - 1) * parameters / rate
-        return max(period * step, (period - delay) * step + exchange)
-
-    def time_ring(rate, bits):
-        return period * max(step, 2 * (sites - 1) * (parameters / sites) * bits / rate)
-
-    rates = link_rates.compute_rates(parameters, step, sites=sites, period=period, delay=delay)
-    float32, int4, hidden, single = rates.values()
-    for rate, bits in ((float32, 32), (int4, 4.5)):
-        assert time_ring(rate, bits) == pytest.approx(time_sites(rate))
-        assert time_ring(0.99 * rate, bits) > time_sites(0.99 * rate)
-    assert time_sites(0.99 * hidden) > time_sites(hidden) == pytest.approx(period * step)
-    assert time_sites(single) == pytest.approx(sites * period * step)
-
-
 def test_the_manual_has_the_rates_of_the_recipe():
     assert link_rates.format_rates() in page.PAGE.read_text("utf-8")
 

@@ -205,10 +205,16 @@ def test_the_command_says_that_it_predicts(tmp_path, capsys):
 
 @pytest.mark.medium
 def test_the_command_rejects_what_it_does_not_model(tmp_path, capsys, standard_promotion):
-    config = str(ROOT / "configs" / "language_model.py")
-    sites = ["--sites", "2", "--site", "0", "--folder", str(tmp_path)]
-    assert main.main(["plan", config, *sites]) == 2
-    assert "plan does not model jd.Joint" in capsys.readouterr().err
+    config = tmp_path / "private.py"
+    config.write_text(
+        "import optax, jaxdist as jd\n"
+        "def experiment():\n"
+        "    privacy = jd.DPSGD(noise_multiplier=1.0, clip_norm=1.0)\n"
+        "    algorithm = jd.all_reduce(optax.sgd(0.1))\n"
+        "    return jd.Experiment(algorithm=algorithm, task=jd.tasks.digits(), steps=2, privacy=privacy)\n"
+    )
+    assert main.main(["plan", str(config)]) == 2
+    assert "plan does not model differential privacy" in capsys.readouterr().err
 
 
 def test_the_page_ends_with_what_the_benchmark_prints(capsys):

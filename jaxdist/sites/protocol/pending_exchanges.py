@@ -210,7 +210,7 @@ class PendingExchanges:
         longest_steps = _summarize_best_period(max, durations) / step_seconds
 
         self._has_advised = True
-        fix = _suggest_delay(self._config, busy_steps, longest_steps)
+        fix = suggest_delay(self._config, busy_steps, longest_steps)
         self._log(
             f"this site waits for {waiting_share:.0%} of its time in its recent rounds, because an exchange "
             f"takes as long as {longest_steps:.1f} of its steps: {fix}, unless another site takes slower "
@@ -227,7 +227,8 @@ def _summarize_best_period(
     return min(map(summarize, periods))
 
 
-def _suggest_delay(config: ProtocolConfig, busy_steps: float, longest_steps: float) -> str:
+def suggest_delay(config: ProtocolConfig, busy_steps: float, longest_steps: float) -> str:
+    """The delay, and if need be the period, that hides exchanges of this mean and this largest length."""
     delay = max(math.ceil(DELAY_MARGIN * longest_steps), config.delay + 1)
     if busy_steps <= config.period and delay < config.period * config.fragments:
         return f"delay={delay} would be enough"
