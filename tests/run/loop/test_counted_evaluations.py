@@ -13,6 +13,7 @@ from trajectories import read_global_model
 
 import jaxdist as jd
 from jaxdist.run.identity.options import as_config
+from jaxdist.run.loop.counted_evaluations import COUNTED, EvaluationCounter
 from jaxdist.run.sweeps import halving, sweep
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
@@ -184,3 +185,9 @@ def test_halving_waits_for_the_first_outer_step(tmp_path):
     runs = sweep.members([f"rate={','.join(map(str, rates))}"], seeds=0)
     ends = halving.train_all(configs, tmp_path, runs, one_by_one=False, log=print)
     assert list(ends) == [f"rate={rate}" for rate in reversed(rates)]
+
+
+def test_a_stretch_of_evaluations_that_have_not_counted_includes_both_of_its_ends():
+    counter = EvaluationCounter(None, {COUNTED: {"test": {"skipped": [[4, 8]]}}})
+    records = [{"step": step, "test/loss": 1.0} for step in (2, 4, 6, 8, 10)]
+    assert [x["step"] for x in records if counter.select(x)] == [2, 10]
