@@ -12,7 +12,7 @@ import runs
 from support.second_runs import HELD_OUT, make_experiment, make_task
 
 import jaxdist as jd
-from jaxdist.run.loop import save_timing
+from jaxdist.run.loop import history, save_timing
 from jaxdist.run.loop.tracker import Tracker
 from jaxdist.storage.stored_run import StoredRun
 
@@ -170,3 +170,10 @@ def test_a_step_below_the_newest_is_saved_only_by_a_loop_that_has_rolled_back(tm
     (tmp_path / "150" / "about" / "metadata").unlink()
     jd.checkpoint.save(tmp_path, 120, jnp.zeros(1))  # A restore has fallen back to step 100.
     assert jd.checkpoint.latest(tmp_path) == 120
+
+
+def test_an_interval_keeps_the_multiples_up_to_the_last_step_that_has_it(tmp_path, monkeypatch):
+    extras = {3: {}, 4: {}, 5: {}, 8: {history.KEEP_EVERY: 4}, 12: {}}
+    monkeypatch.setattr(history, "read_extras", lambda folder: extras)
+    monkeypatch.setattr(StoredRun, "read", lambda folder: StoredRun(folder, {}))
+    assert history.find_kept_steps(tmp_path) == {4, 8}
