@@ -85,12 +85,13 @@ def test_a_method_equals_its_recursion_with_spread_examples(x64, monkeypatch, na
 @by_default(FIRST_OF_FAMILIES[1:3], FIRST)
 @pytest.mark.medium
 def test_a_method_equals_its_recursion_along_an_axis_of_the_users_mesh(x64, name, label):
-    def loss_of_one_example(x, batch, key):
-        return cases.loss(x, jax.tree.map(lambda rows: rows[0], batch), key)
+    def mean_loss(x, batch, key):
+        results = jax.vmap(cases.loss, (None, 0, None))(x, batch, key)
+        return jax.tree.map(lambda rows: rows.mean(0), results)
 
     mesh = jax.make_mesh((1, 8), ("model", "data"))
     algorithm = cases.case(name, label).make(8)
-    trainer = jd.execute(algorithm, loss_of_one_example, mesh=mesh, worker_axis="data")
+    trainer = jd.execute(algorithm, mean_loss, mesh=mesh, worker_axis="data")
     check_reference(name, label, trainer, steps=9)
 
 

@@ -123,7 +123,8 @@ def test_a_masked_mean_is_replayed_in_a_worker_with_several_devices(form, kind):
 
     mesh = jax.make_mesh((2, 2), ("worker", "model"), (kind, kind))
     trainer, state = start(form, masked_mean, mesh=mesh)
-    gradients = [trainer.replay(state, ROWS, worker=worker).gradient for worker in (0, 1)]
+    rows = np.tile(ROWS, 2)  # Each device of a worker needs an example.
+    gradients = [trainer.replay(state, rows, worker=worker).gradient for worker in (0, 1)]
     np.testing.assert_allclose(gradients, [2 / 1.5, 7 / 1.5], rtol=1e-6)
 
 

@@ -199,8 +199,8 @@ def test_without_a_mesh_the_workers_share_all_devices_or_those_of_the_model():
 @pytest.mark.parametrize(
     ("spec", "workers", "message"),
     [
-        (P("fsdp"), None, r"holds 20\.0 GB.* about 2\.50 GB.*'fsdp', workers=2 .* about 5\.00 GB"),
-        (None, None, r"holds 20\.0 GB.* about 2\.50 GB.*workers=2"),
+        (P("fsdp"), None, r"holds 13\.0 GB.* about 2\.50 GB.*'fsdp', workers=2 .* about 5\.00 GB"),
+        (None, None, r"holds 13\.0 GB.* about 2\.50 GB.*workers=2"),
         (P(), 16, r"holds 32\.0 GB.* about 20\.0 GB; write workers=8"),
         (P("fsdp"), 2, None),
         (P(), None, None),

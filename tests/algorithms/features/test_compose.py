@@ -12,7 +12,7 @@ import optax
 import pytest
 from cases import one_in
 from numpy.testing import assert_allclose, assert_array_equal
-from trajectories import mesh_of
+from trajectories import mesh_of, read_global_model
 
 import jaxdist as jd
 from jaxdist.algorithms.base import bytes_sent
@@ -69,8 +69,8 @@ def test_an_ema_averages_a_readout_that_is_not_the_mean_of_the_workers_and_sends
     averaged = trainer_of(jd.averaged(OTHER_READOUTS[name](), decay=0.7))
     expected = np.zeros(3)
     for a, b in zip(*(states(x, zeros("body"), 7) for x in (plain, averaged)), strict=True):
-        expected = 0.7 * expected + 0.3 * np.asarray(plain.readout(a)["body"])
-        assert_allclose(averaged.readout(b)["body"], expected, atol=1e-12)
+        expected = 0.7 * expected + 0.3 * np.asarray(read_global_model(plain, a)["body"])
+        assert_allclose(read_global_model(averaged, b)["body"], expected, atol=1e-12)
     a, b = (x.lower(zeros("body"), TARGETS).as_text() for x in (plain, averaged))
     assert [a.count(x) for x in ("all_reduce", "all_gather")] == [
         b.count(x) for x in ("all_reduce", "all_gather")
