@@ -32,6 +32,7 @@ from jaxdist.run.site_experiment import make_site
 from jaxdist.run.user_layout import UserLayout
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.tasks.base import Evaluation, Task
+from jaxdist.tasks.uneven_batches import pad_stacked
 from jaxdist.type_aliases import PyTree, Resume
 from jaxdist.worker import AXIS
 
@@ -144,6 +145,8 @@ def _divide_task(experiment: Experiment, workers: int) -> Task:
     else:
         divided = divide_stream(stream, workers, batch_axes=batch_axes)
     evaluations = {name: _divide_evaluation(x, workers) for name, x in task.evaluations.items()}
+    if experiment.mesh is not None and experiment.mesh.explicit_axes:
+        evaluations = {name: pad_stacked(x) for name, x in evaluations.items()}
     return task._replace(
         stream=divided,
         evaluations=evaluations,

@@ -7,6 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import PartitionSpec, reshard
 
+from jaxdist.tasks.base import Evaluation
 from jaxdist.type_aliases import Params, PyTree
 
 
@@ -33,3 +34,14 @@ def call_padded(
 
     results = function(params, jax.tree.map(pad, batch))
     return jax.tree.map(lambda x: reshard(x, PartitionSpec())[:count], results)
+
+
+def pad_stacked(evaluation: Evaluation) -> Evaluation:
+    """Applies `call_padded` to an evaluation with a result for each example. Sums would count the padding."""
+    if evaluation.merge != "stack":
+        return evaluation
+
+    def measure(params: Params, batch: PyTree, key: jax.Array) -> PyTree:
+        return call_padded(lambda *arguments: evaluation.measure(*arguments, key), params, batch)
+
+    return evaluation._replace(measure=measure)

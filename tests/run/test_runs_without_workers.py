@@ -360,6 +360,12 @@ def test_a_model_on_explicit_axes_is_evaluated_on_any_number_of_examples(algorit
     evaluations = {
         "mean": jd.tasks.evaluation.mean(lambda *x: {"score": score(*x)}, test, batch_size=16),
         "binary": jd.tasks.evaluation.binary(score, test),
+        "own": jd.tasks.Evaluation(
+            batches=jd.tasks.evaluation.batched(test, 16),
+            measure=lambda params, batch, key: score(params, batch),
+            compute=lambda scores: {"sum": scores.sum()},
+            merge="stack",
+        ),
     }
     with jax.set_mesh(make_mesh(TWO_AXES, AxisType.Explicit)):
         experiment = make_experiment(algorithm, typed_loss, place, **form)
@@ -370,6 +376,7 @@ def test_a_model_on_explicit_axes_is_evaluated_on_any_number_of_examples(algorit
     scores = (test["x"] @ params["up"] @ params["down"]).sum(-1)
     log_losses = np.logaddexp(0, np.where(test["label"], -scores, scores))
     np.testing.assert_allclose(outcome.last["mean/score"], scores.mean(), rtol=1e-5)
+    np.testing.assert_allclose(outcome.last["own/sum"], scores.sum(), rtol=1e-5)
     np.testing.assert_allclose(outcome.last["binary/log_loss"], log_losses.mean(), rtol=1e-5)
 
 

@@ -154,6 +154,13 @@ def _explain_differences(
             details = _abbreviate(policy.differs(recorded_value, own_value), 3)
         return f"this site {policy.label} than the first site in {root} ({details}): {fix}"
 
+    if names[0] == agreement.WORKERS and "jobs" not in names:  # Other facts depend on it.
+        return (
+            f"the other sites in {root} train another experiment "
+            f"({_describe_difference(names[0], recorded, facts)}): each site needs equally many workers; "
+            f"write workers={recorded_value} at this site, which counts those of all sites"
+        )
+
     details = _abbreviate([_describe_difference(name, recorded, facts) for name in names], 5)
     return (
         f"the other sites in {root} train another experiment ({details}): start all sites from the "
