@@ -222,6 +222,13 @@ def _check_workers(experiment: Experiment) -> None:
             f"attribute workers = {workers} if its batches are [workers, examples, ...], or None if they "
             "are global"
         )
+    # jaxdist has not made the batches of an adapter, and a loader for `pmap` has an axis of workers.
+    if experiment.worker_axis is None and getattr(stream, "is_global", False) and workers > 1:
+        raise Refused(
+            f"workers={workers} alone takes batches [workers, examples, ...], and {stream.name} takes those "
+            f"of its source for global ones; write worker_axis='data', workers={workers}, and let the source "
+            "give batches [examples, ...]"
+        )
     if getattr(stream, "workers", None) not in (None, workers):
         raise Refused(
             f"the stream has {stream.workers} workers and workers={workers}: "

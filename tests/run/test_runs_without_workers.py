@@ -256,6 +256,15 @@ def test_an_experiment_whose_workers_are_unclear_is_rejected(options, message, t
     assert not (tmp_path / "run").exists()
 
 
+def test_workers_alone_do_not_take_the_batches_of_a_loader_for_global_ones():
+    stream = jd.data.from_iterable(lambda epoch: EXAMPLES.reshape(6, 4, 4, 8))
+    task = jd.tasks.Task(init=lambda key: PARAMS, loss_fn=summed_loss, stream=stream)
+    with pytest.raises(jd.Refused, match="write worker_axis='data', workers=4"):
+        jd.Experiment(algorithm=DILOCO, task=task, steps=2, workers=4)
+    experiment = jd.Experiment(algorithm=DILOCO, task=task, steps=2, workers=4, **DATA)
+    assert lay_out(experiment).task.stream.workers == 4
+
+
 def test_a_users_stream_must_say_whether_it_has_an_axis_of_workers():
     task = make_experiment().task._replace(stream=StreamWithoutWorkers())
     with pytest.raises(jd.Refused, match="give it the attribute workers = 4"):
