@@ -204,6 +204,15 @@ def test_examples_that_any_two_loaders_share_are_rejected_at_the_first_evaluatio
 
 
 @pytest.mark.medium
+def test_an_overlap_that_the_last_evaluation_has_found_is_rejected_at_each_start(tmp_path):
+    rows = np.random.default_rng(0).normal(size=(100, 30)).astype(np.float32)
+    for _ in range(2):
+        with pytest.raises(jd.Refused, match="examples of the evaluation 'test' are also in"):
+            train_on_loader(tmp_path, rows[:80], rows[40:])
+        assert jd.checkpoint.steps(tmp_path / "checkpoints") == [12]
+
+
+@pytest.mark.medium
 def test_a_few_examples_that_two_loaders_share_get_one_warning(tmp_path):
     rows = np.random.default_rng(0).normal(size=(2300, 30)).astype(np.float32)
     with pytest.warns(jd.ResultWarning, match="at least 20 examples of the evaluation") as caught:

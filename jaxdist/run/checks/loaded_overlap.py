@@ -4,7 +4,8 @@ The examples of a data loader cannot be compared before the run: loading them wo
 advance the loader and its random generators.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 
 import jax
@@ -13,6 +14,7 @@ import numpy as np
 from jaxdist.data.batches import convert_tensors
 from jaxdist.data.global_streams import unwrap_stream
 from jaxdist.data.stream import Stream
+from jaxdist.errors import Refused
 from jaxdist.run.checks import evaluation_data
 from jaxdist.run.checks.evaluation_data import Arrays
 from jaxdist.run.checks.task import Checked
@@ -60,6 +62,14 @@ class LoadedOverlap:
             example_axes = 2 if len(steps) == 1 else 3
             self._pending_hashes += self._hash_training_batches(batches, example_axes)
             self._take_whole_windows()
+
+    def load_first_epoch(self, load: Callable[[int], PyTree], steps: int) -> None:
+        """Loads the batches of a run that has no steps left, but has still to evaluate its last one."""
+        with contextlib.suppress(Refused):  # A generator cannot go back.
+            for step in range(steps):
+                if not self._is_collecting:
+                    return
+                self.add([(range(step, step + 1), load(step))])
 
     def watch_evaluations(self) -> dict[str, Evaluation]:
         """Returns the task's evaluations, which report after a pass the examples that were trained on."""

@@ -5,6 +5,7 @@ import math
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
@@ -19,6 +20,7 @@ from jaxdist.processes import coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.global_arrays import on_host
+from jaxdist.run.batch_loading import local_only
 from jaxdist.run.evaluation.last_evaluation import add_to_last_record, lacks_last_evaluation
 from jaxdist.run.evaluation.metric_checks import directions
 from jaxdist.run.experiment import include_open_round
@@ -227,6 +229,10 @@ def _revisit_last_evaluation(
     if not has_failed or not lacks_last_evaluation(run.experiment, folder):
         return _measure_changed_metrics(run, context, state)
 
+    if run.loaded_overlap is not None:  # The evaluation may have failed because it is trained on.
+        stream = run.experiment.task.stream
+        load = partial(stream.batch, **local_only(stream, run.trainer))
+        run.loaded_overlap.load_first_epoch(load, run.first_step)
     metrics = run.measure(state, run.first_step, list(run.experiment.task.evaluations))
     record_late_evaluation(folder, run.first_step, metrics)
     add_to_last_record(folder, metrics)  # This comes last, because it marks the work as done.

@@ -1,9 +1,9 @@
 """Gives each held-out file an evaluation of its own, which is named after it."""
 
-import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from jaxdist.tasks.base import Evaluation, Pooling
@@ -27,13 +27,19 @@ def name_evaluations(files: Sequence[str]) -> list[str]:
 
     >>> name_evaluations(["data/german.txt", "data/code.jsonl.gz"])
     ['test_german', 'test_code']
-    >>> name_evaluations(["de/valid.txt", "en/valid.txt", "en/valid.json"])
-    ['test_valid_1', 'test_valid_2', 'test_valid_3']
+    >>> name_evaluations(["de/valid.txt", "en/valid.txt"]), name_evaluations(["a.txt", "a.json"])
+    (['test_de_valid', 'test_en_valid'], ['test_a_1', 'test_a_2'])
     """
-    stems = [re.sub(r"\W+", "_", os.path.basename(file).partition(".")[0]) for file in files]
-    if len(set(stems)) == len(stems):
-        return [f"test_{stem}" for stem in stems]
-    return [f"test_{stem}_{number}" for number, stem in enumerate(stems, 1)]
+    stems = [Path(file).name.partition(".")[0] for file in files]
+    with_folders = [
+        f"{Path(file).parent.name}_{stem}" for file, stem in zip(files, stems, strict=True)
+    ]
+    numbered = [f"{stem}_{number}" for number, stem in enumerate(stems, 1)]
+    choices = (
+        [re.sub(r"\W+", "_", f"test_{x}") for x in names]
+        for names in (stems, with_folders, numbered)
+    )
+    return next(names for names in choices if len(set(names)) == len(names))
 
 
 def _share_nothing(count: int, merged: Any) -> tuple[int, dict[str, Any]]:
