@@ -25,21 +25,33 @@ class Served(NamedTuple):
     Attributes:
       shapes: those of its arrays.
       has_workers: whether they begin with an axis of workers.
+      holders: the stream and these arrays. A list of batches may outlive its stream.
     """
 
     shapes: list[Shape]
     has_workers: bool
+    holders: list[weakref.ref[Any]]
 
 
-_served = weakref.WeakKeyDictionary[Any, Served]()
+_noted_streams = weakref.WeakSet[Any]()
+_served: list[Served] = []
 _lock = threading.Lock()  # Batches are prefetched in threads.
 
 
 def note_batch(stream: Any, batch: PyTree, *, leading: int = 0) -> None:
     """Notes a batch of a stream, whose leaves have `leading` axes of steps."""
-    if stream not in _served:
-        with _lock:
-            _served[stream] = Served(_list_shapes(batch, leading), stream.workers is not None)
+    if stream in _noted_streams:
+        return
+    arrays = [x for x in jax.tree.leaves(batch) if isinstance(x, np.ndarray)]
+    holders = [weakref.ref(x) for x in (stream, *arrays)]
+    with _lock:
+        _forget_unheld()
+        _noted_streams.add(stream)
+        _served.append(Served(_list_shapes(batch, leading), stream.workers is not None, holders))
+
+
+def _forget_unheld() -> None:
+    _served[:] = [x for x in _served if any(holder() is not None for holder in x.holders)]
 
 
 def notes_batches(method: Method) -> Method:
@@ -73,7 +85,8 @@ def is_from_global_stream(batch: PyTree, *, leading: int) -> bool:
 
 def _list_served(*, has_workers: bool) -> list[list[Shape]]:
     with _lock:
-        return [x.shapes for x in _served.values() if x.has_workers == has_workers and x.shapes]
+        _forget_unheld()
+        return [x.shapes for x in _served if x.has_workers == has_workers and x.shapes]
 
 
 def _list_shapes(batch: PyTree, leading: int) -> list[Shape]:

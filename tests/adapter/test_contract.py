@@ -102,7 +102,7 @@ def test_a_run_is_resumed_loaded_and_exported(name, frozen, tmp_path):
     assert (frozen or has_constants) is not (" 0 frozen" in counts)
     expected = predictions(name, frozen=frozen)
     (reported,) = (float(line.split()[1]) for line in lines if line.startswith("output "))
-    for output in (reported, outcome.last["test/output"]):
+    for output in (reported, outcome.last["train/output"]):
         np.testing.assert_allclose(output, expected.sum(-1).mean(), rtol=1e-4, atol=1e-5)
     assert_is(outcome.model, name, frozen=frozen)
     assert_is(jd.load_model(run, like=init(jax.random.key(1))).params, name, frozen=frozen)

@@ -1,5 +1,6 @@
 """Streams without workers give global batches, and no batch trains in the other convention."""
 
+import gc
 from types import SimpleNamespace
 
 import jax
@@ -145,6 +146,19 @@ def test_a_global_batch_is_not_taken_for_one_with_an_axis_of_workers():
     stream = jd.data.Stream(TOKENS[:, :, None].repeat(3, -1), batch_size=8)
     with pytest.raises(jd.Refused, match="write worker_axis='data', workers=8"):
         take_step(stream.batch(0), workers=8)
+
+
+def test_batches_are_known_for_as_long_as_they_exist():
+    stream = jd.data.Stream(np.arange(60), jd.data.split.iid(60, 8, seed=0), batch_size=5)
+    batches = [stream.batch(step) for step in range(2)]
+    del stream
+    gc.collect()
+    with pytest.raises(jd.Refused, match="takes global batches"):
+        take_step(batches[1])
+
+    del batches
+    gc.collect()
+    assert take_step(TOKENS[:8])[0].step == 1
 
 
 def test_a_batch_that_was_converted_trains_in_either_form():

@@ -33,3 +33,7 @@ def clear():
     for cache in list_caches().values():
         if f"{cache.__module__}.{cache.__name__}" not in KEPT:
             cache.cache_clear()
+    # A batch that an earlier test has left in memory must not get one of the same shape rejected.
+    if served_batches := sys.modules.get("jaxdist.data.served_batches"):
+        served_batches._noted_streams.clear()
+        served_batches._served.clear()

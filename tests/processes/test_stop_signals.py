@@ -32,7 +32,10 @@ class Stopping:
 stopping = experiment.task._replace(stream=Stopping())
 outcome = jd.train(dataclasses.replace(experiment, task=stopping), f"{folder}/first")
 assert not outcome.finished and outcome.step >= 1
-outcome.params
+try:
+    outcome.params
+except jd.Refused as error:
+    print(error, file=sys.stderr)
 outcome = jd.train(dataclasses.replace(experiment, steps=8), f"{folder}/second")
 print("second run finished:", outcome.finished)
 """
@@ -86,4 +89,4 @@ def test_a_script_saves_its_run_and_begins_another_only_after_ctrl_c(tmp_path, n
     assert (tmp_path / "second").exists() == (code == 0)
     # Nobody takes the parameters for those of a whole run.
     assert "the same call resumes the run" in ended.stdout
-    assert ("SIGTERM arrived" if code else "ResultWarning: the run in") in ended.stderr
+    assert ("SIGTERM arrived" if code else "so it has no final model") in ended.stderr

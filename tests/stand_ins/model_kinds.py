@@ -475,7 +475,7 @@ def experiment(name, *, steps=STEPS, frozen=False, joint=None, **options):
         init=kind.init,
         loss_fn=kind.loss,
         stream=Batches(),
-        evaluations={"test": jd.tasks.evaluation.mean(errors, X[0, 0], better="lower")},
+        evaluations={"train": jd.tasks.evaluation.mean(errors, X[0, 0], better="lower")},
         predict=kind.predict,
         example=X[0, 0],
         mutable=kind.mutable,
