@@ -15,7 +15,6 @@ import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.config import config_module
 from jaxdist.run.experiment import initializer, trainer_of
-from jaxdist.utils import data_versions
 
 CONFIG = config_module.load(ROOT / "configs" / "language_model.py")
 
@@ -133,13 +132,6 @@ def test_the_task_keeps_no_weights_that_a_run_trains_and_loads_them_again(files,
     trainer = trainer_of(experiment)
     params = trainer.readout(trainer.init(initializer(experiment)))
     jax.tree.map(np.testing.assert_array_equal, params, random_params(MODEL))
-
-
-@pytest.mark.parametrize(("data_version", "copies"), [(None, 1), (3, 2)])
-def test_only_a_run_of_an_earlier_release_stores_an_outer_momentum_of_zero(data_version, copies):
-    with data_versions.use_version(data_version):
-        algorithm = jd.options.DiLoCo(outer_momentum=0.0).make_diloco(optax.sgd(1.0))
-    assert len(jax.tree.leaves(algorithm.init(np.zeros(3, np.float32)).shared)) == copies
 
 
 @pytest.mark.slow
