@@ -42,6 +42,6 @@ def pad_stacked(evaluation: Evaluation) -> Evaluation:
         return evaluation
 
     def measure(params: Params, batch: PyTree, key: jax.Array) -> PyTree:
-        return call_padded(lambda *arguments: evaluation.measure(*arguments, key), params, batch)
+        return call_padded(lambda model, rows: evaluation.measure(model, rows, key), params, batch)
 
     return evaluation._replace(measure=measure)
