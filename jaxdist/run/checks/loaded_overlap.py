@@ -123,10 +123,9 @@ class LoadedOverlap:
         )  # The thread that loads batches adds to them.
         is_last_comparison = not self._is_collecting
         shared = overlap.count_shared_rows(training_hashes, self._test_hashes[name])
-        found = evaluation_data.Overlap(shared, len(self._test_hashes[name]))
         # Whoever trains on nothing but the examples of an evaluation has made no split.
-        has_split = not set(training_hashes) <= self._all_test_hashes[name]
-        if shared and has_split:
+        if shared and not self._all_test_hashes[name].issuperset(training_hashes):
+            found = evaluation_data.Overlap(shared, len(self._test_hashes[name]))
             evaluation_data.report_overlap(name, found)
         if shared or is_last_comparison:
             self._test_hashes[name] = []

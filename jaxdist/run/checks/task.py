@@ -159,11 +159,12 @@ def _check_no_second_axis(stream: Any, batch: PyTree, execution: Execution) -> N
     """Rejects a stream that divides the batches of another, which have an axis of workers already."""
     if not isinstance(stream, DividedBatches | SourceStream) or execution.batch_axes != 0:
         return
-    given = join_batch(batch)
-    if is_from_workers_stream(given, leading=0):
+    source_batch = join_batch(batch)
+    if is_from_workers_stream(source_batch, leading=0):
+        shape = jax.tree.leaves(source_batch)[0].shape
         refuse_unless_allowed(
             "batch_form",
-            f"the stream's source gives batches of the shape {jax.tree.leaves(given)[0].shape}, as a stream "
+            f"the stream's source gives batches of the shape {shape}, as a stream "
             "with an axis of workers does, but they are taken for global ones; make that stream without "
             "shards and workers=, or give it to the task itself, or let your class forward its workers",
             execution.allow,

@@ -195,7 +195,7 @@ class SiteHook:
         )
 
     def _check_common_model(self, run: PreparedRun) -> None:
-        """Rejects a new training whose sites would not get one sound model. One that has begun must go on."""
+        """Rejects new sites that would not end with the same, correct model. Stored ones only warn."""
         problems = checks.list_warnings(self._joint, run.experiment.algorithm)
         problems.append(describe_local_counts(run))
         for problem in filter(None, problems):

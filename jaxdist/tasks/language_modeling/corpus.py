@@ -186,11 +186,12 @@ def of_chats(
 
     mine = held = load(source, holds_out=may_split and how.held_out is None)
     remarks = _chat_remarks(mine, how)
-    parts, of_parts = {}, []
+    parts = {}
+    file_remarks = []
     if how.held_out is not None:
         held, other = load_held_out(how.held_out)
         remarks += [f"held out: {line}" for line in _chat_remarks(held, how)]
-        parts, of_parts = read_each_file(HeldOut(held.test, files=other.files), read_held_out)
+        parts, file_remarks = read_each_file(HeldOut(held.test, files=other.files), read_held_out)
     train, test = mine.totals["train"], held.totals["test"]
     has_copies = held.totals["copies"] if held is not mine else train > 1
     if not train or not (test or has_copies):
@@ -219,7 +220,7 @@ def of_chats(
         *remarks,
         *report_copies(held.totals["copies"], "chats", how),
         *mine.remarks,
-        *of_parts,
+        *file_remarks,
     ]
     if "strftime_now" in str(how.tokenizer.chat_template):
         lines.append(f"the chat template gets the date {chat_rendering.DATE:%Y-%m-%d} on every day")
@@ -256,7 +257,8 @@ def read_each_file(
     if len(whole.files) < 2 or keeps_fault("its held-out files share one figure", corrected_in=4):
         return {}, []
 
-    parts, lines = {}, []
+    parts = {}
+    lines = []
     for file in whole.files:
         try:
             parts[str(file)] = read(file).rows
@@ -280,7 +282,8 @@ def held_out_rows(tests: Sequence[Rows], weights: Sequence[float], count: int | 
     if count is not None and count < 1:
         raise Refused(f"test_windows={count}: expected one or more; write test_windows=64")
     shares = np.array(weights if len(tests) > 1 else [1.0])
-    shares, tests = shares[[x.size > 0 for x in tests]], [x for x in tests if x.size]
+    shares = shares[[x.size > 0 for x in tests]]
+    tests = [x for x in tests if x.size]
     if not tests:
         return {}
     shares /= shares.sum()

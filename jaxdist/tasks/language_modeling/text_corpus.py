@@ -29,7 +29,9 @@ def read_texts(mixture: Mixture, how: Reading) -> Corpus:
     has_segments = is_mixed and any(len(text.inner) for text in texts)
     make_rows = partial(_make_rows, separators=separators, has_segments=has_segments)
 
-    train, test, lines = [], [], []
+    train = []
+    test = []
+    lines = []
     copies = 0
     for name, text, weight in zip(names, texts, mixture.weights, strict=True):
         others = [x for x in texts if x is not text]
