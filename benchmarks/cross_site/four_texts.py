@@ -5,6 +5,7 @@ import subprocess
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
+from urllib.parse import unquote
 
 from benchmarks.cross_site.site_tuning import corpus
 from jaxdist.errors import Refused
@@ -26,7 +27,7 @@ def prepare(folder: Path) -> str:
         return versions_file.read_text("utf-8")
 
     with tempfile.TemporaryDirectory() as temporary:
-        versions = _unpack_packages(Path(temporary))
+        versions = unpack_packages(Path(temporary), PACKAGES)
         documents = _read_documents(Path(temporary, "usr", "share"))
     versions_file.parent.mkdir(parents=True, exist_ok=True)
     for kind in KINDS:
@@ -52,10 +53,10 @@ def split_documents(documents: Iterable[str]) -> dict[str, str]:
     }
 
 
-def _unpack_packages(folder: Path) -> str:
+def unpack_packages(folder: Path, packages: Iterable[str]) -> str:
     """Downloads and unpacks the packages without installing them, and returns their versions."""
     try:
-        subprocess.run(["apt-get", "-qq", "download", *PACKAGES], cwd=folder, check=True)
+        subprocess.run(["apt-get", "-qq", "download", *packages], cwd=folder, check=True)
     except (FileNotFoundError, subprocess.CalledProcessError) as error:
         raise Refused(
             f"the texts could not be downloaded ({error}): expected Debian or Ubuntu, after apt-get update"
@@ -63,7 +64,7 @@ def _unpack_packages(folder: Path) -> str:
     archives = sorted(folder.glob("*.deb"))
     for archive in archives:
         subprocess.run(["dpkg-deb", "--extract", archive, folder], check=True)
-    return ", ".join(" ".join(archive.name.split("_")[:2]) for archive in archives)
+    return ", ".join(" ".join(unquote(archive.name).split("_")[:2]) for archive in archives)
 
 
 def _read_documents(share: Path) -> dict[str, list[str]]:

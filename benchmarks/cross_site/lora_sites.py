@@ -82,7 +82,7 @@ def train_sites(folder: Path, *, split: str, **options: Any) -> dict[str, Any]:
             process = stack.enter_context(subprocess.Popen(command, stdout=sys.stderr))
             stack.callback(process.kill)
             processes.append(process)
-        _wait_for_all(processes)
+        wait_for_all(processes)
         records = [read_metrics(root / kind) for kind in KINDS]
 
     losses = [math.log(site[-1]["test/perplexity"]) for site in records]
@@ -92,9 +92,11 @@ def train_sites(folder: Path, *, split: str, **options: Any) -> dict[str, Any]:
     }
 
 
-def _wait_for_all(processes: Sequence[subprocess.Popen[bytes]]) -> None:
-    """Exits as soon as one site fails, for which the others would wait."""
-    while True:
+def wait_for_all(
+    processes: Sequence[subprocess.Popen[bytes]], *, until: Callable[[], bool] = lambda: False
+) -> None:
+    """Waits for the sites' end, or a condition. Exits as soon as one fails, for which the others would wait."""
+    while not until():
         codes = [process.poll() for process in processes]
         if any(codes):
             sys.exit(f"a site has failed; the exit codes are {codes}")
