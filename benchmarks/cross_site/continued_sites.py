@@ -2,17 +2,17 @@
 
     python -m benchmarks continued_sites    # needs the extra `interop` and apt-get, and an hour of one core
 
-Finished runs are kept in `runs/continued_sites`, so a stopped command continues with the run that it had begun.
+Finished runs are kept in `runs/continued_sites`, so a stopped command continues where it was.
 
-Each site is a `jaxdist train --recipe continued` of its own, which trains all weights and sends one bit for each.
-One site has the German quotations of fortunes-de, and the other the source of CPython's standard library. The
-second is killed with SIGKILL after half of the steps, and started again. No site replays any English.
+Each site is a `jaxdist train --recipe continued` of its own, which trains all weights and sends one bit for
+each. One site has the German quotations of fortunes-de, and the other the source of CPython's standard
+library. The second is killed with SIGKILL after half of the steps, and started again. None replays English.
 
-Pooled training is one worker with twice the batch, of which each text is half. It has the best of three learning
-rates on the validation texts. A site alone has that rate too, and so sees half of the tokens.
+Pooled training is one worker with twice the batch, of which each text is half. It has the best of three
+learning rates on the validation texts. A site alone has that rate too, and so sees half of the tokens.
 
-Every model is exported, and evaluated by transformers on 4,096 tokens of each held-out text, in nats per token.
-The English text consists of quotations from the package fortunes.
+Every model is exported, and evaluated by transformers on 4,096 tokens of each held-out text, in nats per
+token. The English text consists of quotations from the package fortunes.
 """
 
 import contextlib
@@ -20,7 +20,6 @@ import platform
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path

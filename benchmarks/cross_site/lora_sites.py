@@ -95,7 +95,7 @@ def train_sites(folder: Path, *, split: str, **options: Any) -> dict[str, Any]:
 def wait_for_all(
     processes: Sequence[subprocess.Popen[bytes]], *, until: Callable[[], bool] = lambda: False
 ) -> None:
-    """Waits for the sites' end, or a condition. Exits as soon as one fails, for which the others would wait."""
+    """Waits for the sites' end, or a condition. Exits if one fails, for which the others would wait."""
     while not until():
         codes = [process.poll() for process in processes]
         if any(codes):

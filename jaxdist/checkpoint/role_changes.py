@@ -98,6 +98,15 @@ def match_sources(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf |
     return [find_source(leaf) for leaf in wanted]
 
 
+def match_without_momentum(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf] | None:
+    """For each wanted leaf the stored one; None unless the states differ only in a stored outer momentum."""
+    kept = {x.name: x for x in stored if not ("outer" in x.field and "trace" in x.field)}
+    is_same = sorted(x[:3] for x in kept.values()) == sorted(x[:3] for x in wanted)
+    if len(kept) == len(stored) or not is_same:
+        return None
+    return [kept[leaf.name] for leaf in wanted]
+
+
 def _collect_fields(leaves: Sequence[Leaf], arrays: set[str]) -> set[tuple[Name, str | None]]:
     """The fields that a state has for some arrays, except those that older checkpoints may lack."""
     return {

@@ -78,8 +78,7 @@ def test_four_sites_that_wait_train_for_the_measured_share():
     plan = make_plan(LANGUAGE_MODEL, options, megabits=10 / 4, step_seconds=float(seconds))
     assert 100 * plan.prediction.efficiency == pytest.approx(int(share), rel=0.2)
     assert 1 < 8 * plan.message_bytes / plan.parameters < 1.1
-    # The outer momentum is stored although it is 0.
-    assert plan.snapshot_bytes == 8 * plan.parameters
+    assert plan.snapshot_bytes == 4 * plan.parameters
 
 
 @pytest.mark.slow

@@ -69,13 +69,14 @@ def read(
 def _migrate(
     folder: Path, trainer: Trainer, like: State, step: int, heartbeat: Callable[[], None]
 ) -> Restored | None:
-    """The migrated state; None if a change of roles does not explain why the checkpoint differs."""
+    """The migrated state; None unless the checkpoint differs in roles, or has a needless outer momentum."""
     flat = flatten(merge(jax.eval_shape(trainer.programs.readout, like)))
     leaves = orbax_arrays.leaves_with_paths(like)
     spellings = _list_spellings(flat)
     stored = _list_stored_leaves(folder, step, spellings)
     wanted = role_changes.parse_leaves(orbax_arrays.describe_leaves(leaves), spellings)
-    sources = role_changes.match_sources(stored, wanted)
+    same_leaves = role_changes.match_without_momentum(stored, wanted)
+    sources = same_leaves or role_changes.match_sources(stored, wanted)
     if sources is None:
         return None
 
@@ -108,7 +109,10 @@ def _migrate(
         )
 
     state = jax.device_put(state, [x.sharding for x in shapes])
-    message = f"step {step} was migrated: {_describe_migration(flat, stored, wanted, sources)}"
+    change = "the outer optimizer has no momentum now, so the stored one was left out"
+    if not same_leaves:
+        change = _describe_migration(flat, stored, wanted, sources)
+    message = f"step {step} was migrated: {change}"
     return Restored(jax.tree.structure(like).unflatten(state), step, extra, (message,))
 
 
