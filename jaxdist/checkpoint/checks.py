@@ -12,6 +12,7 @@ import numpy as np
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.storage import manifest
+from jaxdist.utils.per_array import summarize_each
 
 
 def check_values(leaves: list[tuple[str, Any]]) -> None:
@@ -48,8 +49,8 @@ def _group_by_devices(arrays: Iterable[jax.Array]) -> list[list[jax.Array]]:
 @jax.jit
 def _has_nan(arrays: list[jax.Array]) -> jax.Array:
     """Checks arrays for NaN in one fused program, which allocates no mask of an array's size."""
-    on_devices = (jax.device_put(x, jax.memory.Space.Device) for x in arrays)
-    return jnp.stack([jnp.isnan(x).any() for x in on_devices]).any()
+    on_devices = jax.device_put(arrays, jax.memory.Space.Device)
+    return summarize_each(lambda x: jnp.isnan(x).any(), on_devices).any()
 
 
 def _describe_first_worker(name: str, x: jax.Array) -> str:

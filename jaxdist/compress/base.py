@@ -5,11 +5,13 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.arguments import is_share
+from jaxdist.utils.per_array import trace_once_per_shape
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
 
@@ -65,11 +67,13 @@ class Compressor(NamedTuple):
         >>> compress.sign().bytes(jax.ShapeDtypeStruct((100,), jnp.float32))  # 100 bits and a scale
         17
         """
-        return size_bytes(cached_eval_shape(_payloads, jax.tree.leaves(like), self.encode))
+        return sum(
+            size_bytes(cached_eval_shape(_encode, x, self.encode)) for x in jax.tree.leaves(like)
+        )
 
 
-def _payloads(arrays: list[jax.Array], encode: Callable[..., PyTree]) -> list[PyTree]:
-    return [encode(keys.key(0), x) for x in arrays]
+def _encode(x: jax.Array, encode: Callable[..., PyTree]) -> PyTree:
+    return encode(keys.key(0), x)
 
 
 def require_floating(compressor: Compressor) -> Compressor:
@@ -127,7 +131,8 @@ def encode_leaves(compressor: Compressor, key: jax.Array, tree: PyTree) -> list[
     """The payload of every leaf, each encoded with its own key."""
     leaves = jax.tree.leaves(tree)
     warn_unless_sharded(compressor, leaves)
-    return [compressor.encode(jax.random.fold_in(key, i), x) for i, x in enumerate(leaves)]
+    encode = trace_once_per_shape(lambda i, x: compressor.encode(jax.random.fold_in(key, i), x))
+    return [encode(np.uint32(i), x) for i, x in enumerate(leaves)]
 
 
 def decode_array(compressor: Compressor, payload: PyTree, like: Any) -> jax.Array:
@@ -144,7 +149,11 @@ def decode_array(compressor: Compressor, payload: PyTree, like: Any) -> jax.Arra
 def decode_leaves(compressor: Compressor, payloads: list[PyTree], like: PyTree) -> PyTree:
     """Decodes the payloads of all leaves into a pytree like `like`."""
     leaves, structure = jax.tree.flatten(like)
-    decoded = [decode_array(compressor, p, x) for p, x in zip(payloads, leaves, strict=True)]
+    decode = trace_once_per_shape(
+        lambda like, payload: decode_array(compressor, payload, like), static=1
+    )
+    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
+    decoded = [decode(x, payload) for x, payload in zip(shapes, payloads, strict=True)]
     return jax.tree.unflatten(structure, decoded)
 
 

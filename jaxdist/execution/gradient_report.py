@@ -15,6 +15,7 @@ from jaxdist.algorithms.optax_tools.schedule_counts import find_rate_counts
 from jaxdist.algorithms.optax_tools.skipped_steps import skips_non_finite
 from jaxdist.algorithms.optax_tools.spikes import find_skip_counts
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.per_array import summarize_each
 from jaxdist.worker import scope
 from jaxdist.worker.precision import upcast
 
@@ -120,7 +121,7 @@ def finite_or_skipped(finite: jax.Array, state: State, point: PyTree) -> jax.Arr
     """
     if not skips_non_finite(state):
         return finite
-    return finite | jnp.stack([_all_finite(x) for x in jax.tree.leaves(point)]).all()
+    return finite | summarize_each(_all_finite, jax.tree.leaves(point)).all()
 
 
 def _flag_loss_only(value: jax.Array, grads: PyTree) -> jax.Array:
@@ -131,7 +132,7 @@ def _flag_loss_only(value: jax.Array, grads: PyTree) -> jax.Array:
 
 def _flag_elementwise(value: jax.Array, grads: PyTree) -> jax.Array:
     """`finite`, computed by testing every element."""
-    return jnp.stack([_all_finite(x) for x in (value, *jax.tree.leaves(grads))])
+    return summarize_each(_all_finite, [value, *jax.tree.leaves(grads)])
 
 
 @jax.jit  # Leaves of one shape, and the runs of a sweep, share a trace.

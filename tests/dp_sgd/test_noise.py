@@ -55,3 +55,12 @@ def test_the_noise_is_a_scaled_sum_of_independent_draws(monkeypatch):
     noise = add_noise(jnp.zeros(50_000), jax.random.key(0), deviation=3.0, constrain=lambda x: x)
     assert float(noise.max()) == pytest.approx(3 * math.sqrt(DRAWS), rel=1e-5)
     assert float(noise.std()) == pytest.approx(3, rel=0.02)
+
+
+@pytest.mark.medium
+def test_arrays_of_one_shape_keep_their_places_and_get_independent_noise():
+    sizes = [4000, 4000, 4001, 4000, 70_000, 70_000]
+    total = [jnp.full(size, 100.0 * i) for i, size in enumerate(sizes)]
+    noisy = add_noise(total, jax.random.key(0), deviation=3.0, constrain=lambda x: x)
+    noise = np.stack([(x - mean)[:4000] for x, mean in zip(noisy, total, strict=True)])
+    np.testing.assert_allclose(noise @ noise.T / 4000, 9 * np.eye(len(sizes)), atol=0.7)

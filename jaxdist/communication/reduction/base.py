@@ -45,12 +45,13 @@ def mean(tree: PyTree, dtype: DTypeLike | None = None) -> PyTree:
       One all-reduce with every leaf once, see `mean_bytes`; a ring moves 2 (W - 1) / W of that in and out of
       every worker.
     """
-    arrays = jax.tree.map(jnp.asarray, tree)
+    leaves, structure = jax.tree.flatten(tree)
+    arrays = [*map(jnp.asarray, leaves)]
     # In the dtype in which they are summed, so that all leaves can share a buffer.
-    wide = jax.tree.map(lambda x: x.astype(worker.accumulation_dtype(_mean_dtype(x))), arrays)
+    wide = [x.astype(worker.accumulation_dtype(_mean_dtype(x))) for x in arrays]
     buffers, unpack = buckets.pack(wide)
-    means = unpack(worker.mean(buffers, dtype))
-    return jax.tree.map(lambda x, mean: mean.astype(_mean_dtype(x)), arrays, means)
+    means = zip(arrays, unpack(worker.mean(buffers, dtype)), strict=True)
+    return structure.unflatten(mean.astype(_mean_dtype(x)) for x, mean in means)
 
 
 def _mean_dtype(x: jax.Array) -> Any:

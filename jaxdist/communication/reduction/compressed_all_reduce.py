@@ -28,7 +28,8 @@ from jaxdist.compress.base import (
 from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
-from jaxdist.worker import buckets, layout
+from jaxdist.utils.per_array import Stacks
+from jaxdist.worker import buckets, layout, scope
 from jaxdist.worker.flat import to_parts, unflatten
 from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
@@ -146,56 +147,53 @@ def _average_by_exchange(
 ) -> Average:
     workers = worker.count()
     me = worker.index()
+    second_key = jax.random.fold_in(key, SECOND)
     leaves, structure = jax.tree.flatten(tree)
-    splits = [plan_parts(x, workers) for x in leaves]
     warn_unless_sharded(compressor, leaves)
-    wide_splits = [
-        parts.astype(wide_shape(x).dtype) for parts, x in zip(splits, leaves, strict=True)
-    ]
 
-    def decode_all(payloads: list[PyTree], splits: list[Parts]) -> PyTree:
-        """Decodes the payloads of all parts."""
-        decoded = [
-            decode_each(compressor, p, parts) for p, parts in zip(payloads, splits, strict=True)
-        ]
-        shaped = [
-            unflatten(flat.astype(x.dtype), x.shape)
-            for flat, x in zip(decoded, leaves, strict=True)
-        ]
-        return jax.tree.unflatten(structure, shaped)
-
-    def decode_own_part(payload: PyTree, parts: Parts) -> jax.Array:
-        return decode_part(compressor, payload, parts, me)
-
-    # Worker j receives part j of every worker's arrays, and averages them.
-    payloads = []
-    for i, (x, parts) in enumerate(zip(leaves, splits, strict=True)):
+    def encode_leaf(like: Any, i: jax.Array, x: jax.Array) -> PyTree:
         part_keys = jax.random.split(jax.random.fold_in(key, i), workers)
-        payloads.append(encode_each(compressor, part_keys, x, parts))
+        return encode_each(compressor, part_keys, x, plan_parts(like, workers))
+
+    def decode_own_part(like: Any, payload: PyTree) -> jax.Array:
+        return decode_part(compressor, payload, plan_parts(wide_shape(like), workers), me)
+
+    def average_own_part(like: Any, payloads: PyTree) -> jax.Array:
+        return worker.ordered_sum(jax.vmap(partial(decode_own_part, like))(payloads)) / workers
+
+    def encode_own_part(like: Any, i: jax.Array, mean: jax.Array) -> PyTree:
+        parts = plan_parts(wide_shape(like), workers)
+        return encode_part(compressor, jax.random.fold_in(second_key, i), mean, parts, me)
+
+    def decode_leaf(like: Any, payloads: PyTree, *, is_mean: bool) -> jax.Array:
+        parts = plan_parts(wide_shape(like) if is_mean else like, workers)
+        return unflatten(decode_each(compressor, payloads, parts).astype(like.dtype), like.shape)
+
+    # The devices of a worker find the layout of an array by its shape, which a stack would hide.
+    stacks = Stacks(leaves, is_allowed=scope.current().tuned and not layout.axes())
+
+    def decode_all(payloads: list[PyTree], *, is_mean: bool) -> PyTree:
+        decoded = stacks.map(partial(decode_leaf, is_mean=is_mean), payloads, in_axis=1)
+        return structure.unflatten(stacks.unstack(decoded))
+
+    # Worker j receives part j of every worker's arrays, and averages them. The parts stay the first axis.
+    payloads = stacks.map(encode_leaf, stacks.positions, stacks.stack(leaves), out_axis=1)
     buffers, unpack = buckets.pack(payloads, leading=1)
-    received = unpack(worker.all_to_all(buffers))
-    means = [
-        worker.ordered_sum(jax.vmap(partial(decode_own_part, parts=parts))(p)) / workers
-        for p, parts in zip(received, wide_splits, strict=True)
-    ]
+    means = stacks.map(average_own_part, unpack(worker.all_to_all(buffers)), in_axis=1)
     if residual:
-        means = [m + r for m, r in zip(means, residual, strict=True)]
+        means = [m + r for m, r in zip(means, stacks.stack(residual), strict=True)]
 
     # It compresses that mean again, and sends it to all.
-    second_key = jax.random.fold_in(key, SECOND)
-    mean_payloads = [
-        encode_part(compressor, jax.random.fold_in(second_key, i), m, parts, me)
-        for i, (m, parts) in enumerate(zip(means, wide_splits, strict=True))
-    ]
+    mean_payloads = stacks.map(encode_own_part, stacks.positions, means)
     if residual:
-        residual = [
-            m - decode_own_part(p, parts)
-            for m, p, parts in zip(means, mean_payloads, wide_splits, strict=True)
-        ]
+        sent_means = stacks.map(decode_own_part, mean_payloads)
+        residual = stacks.unstack([m - sent for m, sent in zip(means, sent_means, strict=True)])
 
     buffers, unpack = buckets.pack(mean_payloads)
     gathered = unpack(worker.all_gather(buffers))
-    return Average(decode_all(gathered, wide_splits), decode_all(payloads, splits), residual)
+    return Average(
+        decode_all(gathered, is_mean=True), decode_all(payloads, is_mean=False), residual
+    )
 
 
 def _is_floating(x: Any) -> bool:

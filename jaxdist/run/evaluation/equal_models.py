@@ -12,6 +12,7 @@ from jax.sharding import Sharding
 from jaxdist.execution import frozen
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import is_key
+from jaxdist.utils.per_array import summarize_each
 
 # Returns the models of all workers, with leaves `[workers, ...]`, from a state or from these models.
 PointsOf = Callable[[PyTree], Params]
@@ -36,15 +37,16 @@ def compare(points_of: PointsOf, source: PyTree, model: Params) -> Comparison:
     >>> [*map(bool, compare(lambda x: x, points, jnp.float32([1, 3])))]
     [False, True]
     """
-    differs = jnp.zeros((), bool)
-    larger_entries = jnp.zeros(
-        1, jnp.uint32
-    )  # Equal workers have equal counts, even if these overflow.
-    for rows, array in zip(_list_changing(points_of(source)), _list_changing(model), strict=True):
-        axes = tuple(range(1, rows.ndim))
-        differs |= (rows != array[None]).any()
-        larger_entries += (rows > array[None]).sum(axes, dtype=jnp.uint32)
-    return Comparison(~differs, larger_entries.min() == larger_entries.max())
+
+    def compare_array(rows: jax.Array, array: jax.Array) -> tuple[jax.Array, jax.Array]:
+        larger_entries = (rows > array[None]).sum(range(1, rows.ndim), dtype=jnp.uint32)
+        return (rows != array[None]).any(), larger_entries
+
+    differs, larger_entries = summarize_each(
+        compare_array, _list_changing(points_of(source)), _list_changing(model)
+    )
+    counts = larger_entries.sum(0)  # Equal workers have equal counts, even if these overflow.
+    return Comparison(~differs.any(), counts.min() == counts.max())
 
 
 def _list_changing(model: Params) -> list[jax.Array]:

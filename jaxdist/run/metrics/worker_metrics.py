@@ -24,6 +24,7 @@ from jaxdist.run.metrics.packed_metrics import (
 )
 from jaxdist.storage.metric_records import ALWAYS, DISTANCE, MEASURED, SENT
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.per_array import summarize_each
 
 # These describe the update of a worker, and are no means over its examples.
 OF_UPDATE = ("gradient_norm", "learning_rate", "skipped_steps")
@@ -178,8 +179,7 @@ def _replicated(x: jax.Array, mesh: Mesh) -> jax.Array:
 @jax.jit
 def finite_points(points: PyTree) -> jax.Array:
     """Whether each worker's parameters are finite: leaves `[workers, ...]` -> `[workers, leaves]`."""
-    leaves = jax.tree.leaves(points)
-    return jnp.stack([jnp.isfinite(x).reshape(len(x), -1).all(1) for x in leaves], axis=1)
+    return summarize_each(jax.vmap(lambda x: jnp.isfinite(x).all()), jax.tree.leaves(points)).T
 
 
 def finite_check(trainer: Trainer, state: PyTree) -> Callable[[PyTree], jax.Array]:

@@ -6,6 +6,7 @@ import jax.numpy as jnp
 from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import decode_array, warn_unless_sharded
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.per_array import trace_once_per_shape
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import size_bytes
 
@@ -18,15 +19,22 @@ def encode_delta(
     leaves, structure = jax.tree.flatten(delta)
     warn_unless_sharded(compressor, leaves)
 
+    @trace_once_per_shape
+    def encode_array(key: jax.Array, x: jax.Array) -> tuple[PyTree, jax.Array | None]:
+        payload = compressor.encode(key, x)
+        has_feedback = isinstance(compression, Feedback)
+        return payload, x - decode_array(compressor, payload, x) if has_feedback else None
+
     payloads = []
     errors = []
     for i, x in enumerate(leaves):
         if layout.axes() and payloads:
             previous_result = errors[-1] if errors else payloads[-1]
             key, x = _schedule_after(previous_result, (key, x))
-        payloads.append(compressor.encode(jax.random.fold_in(key, i), x))
-        if isinstance(compression, Feedback):
-            errors.append(x - decode_array(compressor, payloads[-1], x))
+        payload, error = encode_array(jax.random.fold_in(key, i), x)
+        payloads.append(payload)
+        if error is not None:
+            errors.append(error)
 
     # The result of a program can be sharded only where the devices divide it.
     layout.warn_if_replicated(
