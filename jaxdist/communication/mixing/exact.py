@@ -27,11 +27,13 @@ from jaxdist.communication.mixing.rounds import (
 from jaxdist.simulation import faults
 from jaxdist.topology import Round, Topology
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker import buckets
+from jaxdist.worker import buckets, scope
 
 # Takes the own and the received arrays, their factors, and the factors that the receivers give the own
 # arrays.
 Combine = Callable[[list[jax.Array], list[Factor], list[Factor]], tuple[jax.Array, ...]]
+# With more permutations, simulated workers multiply all models by a row of the mixing matrix.
+MOST_SIMULATED_PERMUTATIONS = 16
 
 
 def mix(
@@ -73,7 +75,8 @@ def mix(
       Every leaf once per permutation of the round, in its own dtype: at most `topology.degree + 1`
       permutations, including the identity, which costs nothing. With more than 128 different rounds every
       leaf is sent in one all-gather instead, because the program would need a branch for each round. That
-      is meant for simulations; on a real network use fewer rounds.
+      is meant for simulations; on a real network use fewer rounds. Workers that share devices also use an
+      all-gather for a round of more than 16 permutations.
 
     Raises:
       Refused: the topology has another size than the run, or the workers that never come back leave the
@@ -89,7 +92,15 @@ def mix(
     if keeps is None:
         keeps = "sender" if topology.stochastic == "column" else "receiver"
     (result,) = _exchange(
-        tree, topology, step, combine, lambda graph: graph.self_weights, keeps, masks, branch
+        tree,
+        topology,
+        step,
+        combine,
+        lambda graph: graph.self_weights,
+        keeps,
+        masks,
+        branch,
+        is_sum=True,
     )
     return result
 
@@ -154,7 +165,7 @@ def arriving(
         return (_weighted_sum(arrays, factors),)
 
     (result,) = _exchange(
-        tree, topology, step, combine, _zero_self_weights, None, no_faults, branch
+        tree, topology, step, combine, _zero_self_weights, None, no_faults, branch, is_sum=True
     )
     return result
 
@@ -186,11 +197,14 @@ def _exchange(
     keeps: Keeps | None,
     masks: faults.Masks,
     branch: int | None = None,
+    *,
+    is_sum: bool = False,
 ) -> tuple[PyTree, ...]:
     """Exchanges arrays along the links of the round, and combines the received ones with their factors.
 
     `self_weights` returns the factors of the workers' own arrays in a round. `keeps` selects the own factor
-    that grows by the weights of lost messages; None: none.
+    that grows by the weights of lost messages; None: none. `is_sum` says that `combine` needs only the
+    weighted sum of the received arrays.
     """
     check_size(topology)
     check_survivors(topology, masks.gone)
@@ -211,7 +225,17 @@ def _exchange(
     def unpack_results(results: list[tuple[jax.Array, ...]]) -> tuple[PyTree, ...]:
         return tuple(unpack([*part]) for part in zip(*results, strict=True))
 
+    def exchange_by_product(graph: Round, buffers: list[jax.Array]) -> list[tuple[jax.Array, ...]]:
+        live_links = remove_lost_links(links(graph, self_weights(graph)), masks, topology, keeps)
+        factors = [live_links.self_weight, 1.0]
+        return [
+            combine([own, _sum_over_senders(rows, live_links)], factors, [])
+            for own, rows in zip(buffers, worker.all_gather(buffers), strict=True)
+        ]
+
     def exchange_by_permutes(graph: Round, buffers: list[jax.Array]) -> list[tuple[jax.Array, ...]]:
+        if is_sum and _is_dense_simulation(graph):
+            return exchange_by_product(graph, buffers)
         # Issue all permutes before using any result, so that XLA can run them concurrently.
         received = [worker.permute(buffers, source) for source in graph.permutations.sources[1:]]
         return combine_buffers(received, buffers, links(graph, self_weights(graph)))
@@ -229,6 +253,23 @@ def _exchange(
     round_index = jnp.asarray(round_indices)[step % len(round_indices)]
     exchanges = [partial(exchange_by_permutes, graph) for graph in rounds]
     return unpack_results(lax.switch(round_index, exchanges, buffers))
+
+
+def _is_dense_simulation(graph: Round) -> bool:
+    """Whether one copy of all models is far less than a copy of a device's models for each permutation."""
+    lanes = scope.current().lanes
+    count = len(graph.permutations.sources)
+    is_dense = count > MOST_SIMULATED_PERMUTATIONS and lanes * count > graph.size
+    # The order of a sum would depend on the layout.
+    return is_dense and lanes > 1 and not worker.is_reproducible()
+
+
+def _sum_over_senders(rows: jax.Array, round_links: Links) -> jax.Array:
+    """The weighted sum of the rows `[workers, ...]` of those whom this worker listens to."""
+    wide = worker.accumulation_dtype(rows.dtype)
+    weights = jnp.stack([jnp.asarray(x, wide) for x in round_links.in_weights])
+    row = jnp.zeros(len(rows), wide).at[jnp.stack(round_links.senders)].add(weights)
+    return jnp.tensordot(row, rows.astype(wide), 1, precision="highest")
 
 
 def compute_flow(
