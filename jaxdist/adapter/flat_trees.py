@@ -34,6 +34,15 @@ class FlatTree:
 _structures: weakref.WeakValueDictionary[Any, SharedTreeDef] = weakref.WeakValueDictionary()
 
 
+def flatten(tree: PyTree) -> FlatTree:
+    """The `FlatTree` of any tree."""
+    return _make_flat_tree(*jax.tree.flatten(tree))
+
+
+def _make_flat_tree(leaves: list[Any], treedef: Any) -> FlatTree:
+    return FlatTree(leaves, _structures.setdefault(treedef, SharedTreeDef(treedef)))
+
+
 def flatten_if_nnx(tree: PyTree) -> PyTree:
     """A `FlatTree` if the tree has an NNX module or variable, and otherwise the tree itself."""
     if "flax.nnx" not in sys.modules:
@@ -41,7 +50,7 @@ def flatten_if_nnx(tree: PyTree) -> PyTree:
     leaves, treedef = jax.tree.flatten(tree)
     if not _has_nnx_node(treedef):
         return tree
-    return FlatTree(leaves, _structures.setdefault(treedef, SharedTreeDef(treedef)))
+    return _make_flat_tree(leaves, treedef)
 
 
 def is_nnx_type(node_type: type) -> bool:

@@ -1,7 +1,9 @@
 """Splits any model into its static structure and its arrays, each with its paths and its role."""
 
+import contextlib
+import contextvars
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Literal, NamedTuple
 
 import jax
@@ -19,6 +21,7 @@ from jaxdist.adapter.leaves import (
     is_static,
     list_leaves,
 )
+from jaxdist.jaxprs.tracing import is_tracing
 
 _NNX_STATE_TYPES = ("BatchStat", "Cache", "Intermediate")
 
@@ -153,6 +156,20 @@ class Flat(NamedTuple):
     leaves: list[Leaf]
 
 
+# Each model is kept with its result, so that no other gets its id.
+_flattened = contextvars.ContextVar[dict[int, tuple[Any, Flat]]]("flattened")
+
+
+@contextlib.contextmanager
+def flattening_once() -> Iterator[None]:
+    """Lets `flatten` reuse its results in a block that changes no model; a deep NNX model takes 0.1 s."""
+    token = _flattened.set({})
+    try:
+        yield
+    finally:
+        _flattened.reset(token)
+
+
 def flatten(model: Any) -> Flat:
     """Takes a model apart: any pytree, which may be or contain modules of Flax NNX or Equinox.
 
@@ -162,6 +179,14 @@ def flatten(model: Any) -> Flat:
     >>> flat.structure.merge([3.0])["layers"]
     [3.0]
     """
+    flattened = {} if is_tracing() else _flattened.get({})  # A tracer must not outlive its trace.
+    if id(model) not in flattened:
+        flattened[id(model)] = model, _flatten(model)
+    _, flat = flattened[id(model)]
+    return flat
+
+
+def _flatten(model: Any) -> Flat:
     outer_leaves = list_leaves(model, is_module)
     slots = tuple(map(_make_slot, outer_leaves))
     structure = Structure(jax.tree.structure(model, is_module), slots)

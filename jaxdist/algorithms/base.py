@@ -164,6 +164,8 @@ class Features(NamedTuple):
         `update` then runs, or None if it needs whole arrays. `cut(x, first_axis)` gives the shape of a shard
         of a parameter. `Algorithm._replace` drops it together with any function of the step.
       is_site: whether `update` takes only the local steps of a site, which leave the outer state as it is.
+      is_builtin: whether it is an algorithm of jaxdist, which treats all layers alike, so that one array of
+        each kind is enough to check it. `Algorithm._replace` drops it too, and also with the readout.
     """
 
     is_robust: bool = False
@@ -177,6 +179,7 @@ class Features(NamedTuple):
     aggregate: Callable[[Params, jax.Array], Params] | None = None
     shard_shared: Callable[[State, Cut], PyTree | None] | None = None
     is_site: bool = False
+    is_builtin: bool = False
 
 
 REPLACED = (
@@ -197,7 +200,9 @@ def _drop_stale_fields_on_replace(cls: T) -> T:
             changes["outer_step"] = None
             features = features._replace(not_joint=REPLACED)
         if not STEP_FUNCTIONS.isdisjoint(changes):
-            features = features._replace(shard_shared=None)
+            features = features._replace(shard_shared=None, is_builtin=False)
+        if "readout" in changes:
+            features = features._replace(is_builtin=False)
         return original_replace(self, **{**changes, "features": features})
 
     for name in {"_replace", "__replace__"} & vars(cls).keys():
@@ -415,7 +420,11 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
 
     state = inner.init(params)
     extra_arguments.refuse_restored_params(state)
-    return jax.tree.map(make_per_worker, state, find_raw_keys(inner, params))
+    leaves, structure = jax.tree.flatten(state)
+    is_raw_key = [False] * len(leaves)
+    if any(keys.may_be_raw_key(jax.typeof(x)) for x in leaves):
+        is_raw_key = jax.tree.leaves(find_raw_keys(inner, params))
+    return structure.unflatten(map(make_per_worker, leaves, is_raw_key))
 
 
 def check_key(name: str, key: jax.Array) -> None:

@@ -51,6 +51,14 @@ class StepDispatcher:
             return False
         return not checks.is_deleted(state.step)
 
+    def flatten(self, state: State) -> State:
+        """Checks a state, and returns the form in which it goes quickly into any program."""
+        is_newest = self.is_newest(state)
+        flat = self._stepper.flatten(state) if isinstance(state, State) else state
+        if not is_newest:
+            checks.check_state(flat)
+        return flat
+
     def run(
         self,
         programs: program.Programs,

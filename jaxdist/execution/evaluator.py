@@ -9,19 +9,25 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import Mesh
 
+from jaxdist.adapter.flat_trees import FlatTree
 from jaxdist.algorithms.base import State
-from jaxdist.execution import program
-from jaxdist.execution.jit_cache_key import as_static_function
+from jaxdist.execution import flat_state, program
+from jaxdist.execution.jit_cache_key import SameFunction, as_static_function
 from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.loss.model_calls import on_split_model
+from jaxdist.execution.loss.worker_traces import without_axes
+from jaxdist.execution.model_reader import ModelReader
 from jaxdist.execution.one_model import wrap_in_mesh
-from jaxdist.execution.sharding.annotations import Annotations
+from jaxdist.execution.outside_values import OutsideValues, list_outside_values, list_static_values
 from jaxdist.execution.sharding.batch_layouts import use_layout
 from jaxdist.execution.sharding.batch_placer import BatchPlacer
+from jaxdist.execution.sharding.placement import tree_signature
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import Params, PyTree
 
 Metric = Callable[[Params, PyTree], PyTree]
+# Each of the metrics that are remembered keeps the arrays alive that it reads.
+MOST_METRICS = 8
 
 
 class EvaluationResult(NamedTuple):
@@ -36,33 +42,52 @@ class EvaluationResult(NamedTuple):
     workers: PyTree
 
 
+class _ReadoutProgram(NamedTuple):
+    """The metric of the readout.
+
+    Attributes:
+      spec: that of one model on the whole mesh of the user, if the workers have another mesh.
+      placer: transfers its batches.
+      run: `run(metric, source, batch)`; the source is a flat state, or for another mesh the flat readout.
+      shapes: those of the readout.
+      static_values: the classes and functions of the model, which the metric calls.
+    """
+
+    spec: StepSpec
+    placer: BatchPlacer
+    run: Any
+    shapes: Params
+    static_values: list[Any]
+
+
 class Evaluator:
     """The programs of `Trainer.evaluate`. With global batches, all devices share the readout's examples."""
 
-    def __init__(self, spec: StepSpec, mesh: Mesh, programs: program.Programs) -> None:
+    def __init__(
+        self, spec: StepSpec, mesh: Mesh, programs: program.Programs, reader: ModelReader
+    ) -> None:
         self._spec = spec
         self._mesh = mesh
         self._programs = programs
+        self._reader = reader
         self._placer = BatchPlacer(spec, mesh)
-        self._readout_programs: dict[Annotations, tuple[StepSpec, BatchPlacer, Any]] = {}
-        self._has_one_model: bool | None = None
+        self._readout_programs: dict[Any, _ReadoutProgram] = {}
+        self._traced_metrics: dict[Any, tuple[SameFunction, OutsideValues]] = {}
 
     def evaluate(self, state: State, metric: Metric, batch: PyTree) -> EvaluationResult:
-        """The metrics for a checked state and batch."""
-        layouts = self._spec.axes.layouts
-        if layouts not in self._readout_programs:
-            self._readout_programs[layouts] = self._build_readout_program()
-        spec, placer, of_readout = self._readout_programs[layouts]
-        params = self._programs.full_readout(state)
-        if spec is not self._spec and self._spec.axes.user is not None:
-            params = self._spec.axes.user.move_model(params, spec.axes.layouts)
+        """The metrics for a checked flat state and a checked batch."""
+        key = jax.tree.structure(state), self._spec.axes.layouts
+        if key not in self._readout_programs:
+            self._readout_programs[key] = self._build_readout_program(state)
+        of_readout = self._readout_programs[key]
+        spec = of_readout.spec
+        source = state if spec is self._spec else self._reader.read(state, share_frozen=True)
 
-        placed, layout = placer.put_shared(batch)
+        placed, layout = of_readout.placer.put_shared(batch)
         with use_layout(layout):
-            with spec.axes.enter_user_mesh():
-                static = as_static_function(metric, params, placed, axes=spec.axes)
-            readout = declared_metrics.unwrap(of_readout(static, params, placed))
-        if self._evaluates_only_readout(state):
+            static = self._trace_metric(metric, of_readout, placed)
+            readout = declared_metrics.unwrap(of_readout.run(static, source, placed))
+        if self._programs.has_one_model(state):
             return EvaluationResult(readout, _repeat(readout, self._spec.workers))
 
         if spec is not self._spec:
@@ -72,7 +97,26 @@ class Evaluator:
             workers = self._programs.metric_of_workers(static, state, placed)
         return EvaluationResult(readout, declared_metrics.unwrap(workers))
 
-    def _build_readout_program(self) -> tuple[StepSpec, BatchPlacer, Any]:
+    def _trace_metric(
+        self, metric: Metric, of_readout: _ReadoutProgram, batch: PyTree
+    ) -> SameFunction:
+        """The metric as a static argument. A trace of a deep model takes as long as a hundred calls."""
+        axes = of_readout.spec.axes
+        outside = list_outside_values([metric, *of_readout.static_values])
+        key = outside and (outside.key, id(of_readout), tree_signature(batch))
+        if key in self._traced_metrics:
+            static, _ = self._traced_metrics[key]
+            return dataclasses.replace(static, function=on_split_model(metric, axes))
+
+        with axes.enter_user_mesh():
+            static = as_static_function(metric, of_readout.shapes, batch, axes=axes)
+        if outside is not None:
+            if len(self._traced_metrics) == MOST_METRICS:
+                del self._traced_metrics[next(iter(self._traced_metrics))]
+            self._traced_metrics[key] = static, outside
+        return static
+
+    def _build_readout_program(self, state: State) -> _ReadoutProgram:
         spec = self._spec
         mesh = self._mesh
         placer = self._placer
@@ -81,26 +125,18 @@ class Evaluator:
             spec = spec._replace(axes=spec.axes.without_workers(), workers=1)
             placer = BatchPlacer(spec, mesh)
 
+        def read_model(source: State | FlatTree) -> Params:
+            if isinstance(source, FlatTree):
+                return source.unflatten()
+            return self._programs.full_readout(flat_state.unflatten(source))
+
         @partial(jax.jit, static_argnums=0)
-        def metric_of_readout(metric: Metric, params: Params, batch: PyTree) -> PyTree:
-            return wrap_in_mesh(metric, mesh, spec.axes)(params, batch)
+        def metric_of_readout(metric: Metric, source: State | FlatTree, batch: PyTree) -> PyTree:
+            return wrap_in_mesh(metric, mesh, spec.axes)(read_model(source), batch)
 
-        return spec, placer, metric_of_readout
-
-    def _evaluates_only_readout(self, state: State) -> bool:
-        """Whether the model of every worker is the readout itself, as in data parallelism."""
-        algorithm = self._spec.algorithm
-
-        def compare(state: State) -> jax.Array:
-            own = jax.tree.leaves((algorithm.evaluated_at or algorithm.gradient_at)(state))
-            shared = jax.tree.leaves(algorithm.readout(state))
-            self._has_one_model = [*map(id, own)] == [*map(id, shared)]
-            return state.step
-
-        if self._has_one_model is None:
-            over_workers = program.make_worker_map(self._spec, self._mesh)
-            jax.eval_shape(over_workers(compare, (program.STATE_AXES,), None), state)
-        return bool(self._has_one_model)
+        shapes = without_axes(jax.eval_shape(read_model, state), 0)
+        static_values = list_static_values(jax.tree.structure(shapes))
+        return _ReadoutProgram(spec, placer, metric_of_readout, shapes, static_values)
 
 
 @partial(jax.jit, static_argnums=1)

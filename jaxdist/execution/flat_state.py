@@ -48,13 +48,7 @@ class FlatStepper:
 
         old_objects = self._newest
         self._newest = {}
-        flat_parts = {}
-        for name, part in _list_parts(state).items():
-            flat = old_objects[name].read(part) if name in old_objects else None
-            if flat is None:
-                old_objects.pop(name, None)
-                flat = flatten_if_nnx(part)
-            flat_parts[name] = flat
+        flat_parts = _flatten_parts(state, old_objects)
 
         self._had_nnx_objects = _has_flat_part(flat_parts)
         if not self._had_nnx_objects:
@@ -64,6 +58,10 @@ class FlatStepper:
         if isinstance(new_state.step, Tracer):
             return unflatten(new_state), metrics
         return self._rebuild(new_state, old_objects, flat_parts), metrics
+
+    def flatten(self, state: State) -> State:
+        """The flat form of a state, which is quickly made for the newest one."""
+        return _with_parts(state, _flatten_parts(state, dict(self._newest)))
 
     def _rebuild(
         self, state: State, old_objects: dict[str, ReusableTree], old_parts: dict[str, PyTree]
@@ -104,6 +102,18 @@ class FlatStepper:
         if objects is None:
             self._unusable[name] = flat.structure
         return objects
+
+
+def _flatten_parts(state: State, objects: dict[str, ReusableTree]) -> dict[str, PyTree]:
+    """Flattens each part, and removes from `objects` those that are not the part's."""
+    flat_parts = {}
+    for name, part in _list_parts(state).items():
+        flat = objects[name].read(part) if name in objects else None
+        if flat is None:
+            objects.pop(name, None)
+            flat = flatten_if_nnx(part)
+        flat_parts[name] = flat
+    return flat_parts
 
 
 def unflatten(state: State) -> State:

@@ -1,13 +1,9 @@
 """Compares functions by what they compute, so that a lambda defined in a loop compiles once.
 
-`jax.jit` compiles again for every new function object. Here a function is traced at each call, and compares
-equal to functions with the same jaxpr and the same constants. For an MLP of six layers this takes 3 ms;
-compiling it again takes 120 ms.
-
-A function made by `jax.jit` is traced once for each shape: JAX does not notice if what it reads changes.
+`jax.jit` compiles again for every new function object. Here a function compares equal to functions with the
+same jaxpr and the same constants. For an MLP of six layers that trace takes 3 ms, and compiling it 120 ms.
 """
 
-import functools
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -59,25 +55,7 @@ def as_static_function(
     >>> before == as_static_function(lambda x: x / by[0], 1.0)
     False
     """
-    if not isinstance(function, jax.stages.Wrapped):
-        return _trace(function, axes, jax.tree.map(_without_explicit_type, args))
-
-    leaves, structure = jax.tree.flatten(args)
-    leaf_types = tuple((np.shape(x), jax.numpy.result_type(x)) for x in leaves)
-    return _trace_once(function, axes, structure, leaf_types)
-
-
-@functools.lru_cache(maxsize=64)
-def _trace_once(
-    function: Callable[..., Any], axes: WorkerAxes | None, structure: Any, leaf_types: Any
-) -> SameFunction:
-    leaves = [jax.ShapeDtypeStruct(shape, dtype) for shape, dtype in leaf_types]
-    return _trace(function, axes, jax.tree.unflatten(structure, leaves))
-
-
-def _trace(
-    function: Callable[..., Any], axes: WorkerAxes | None, args: tuple[Any, ...]
-) -> SameFunction:
+    args = jax.tree.map(_without_explicit_type, args)
     if axes:
         function = on_split_model(function, axes)
 

@@ -16,6 +16,7 @@ from jaxdist.algorithms.features.loss_scale import get_dtypes
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
 from jaxdist.execution import gradient_report, loss_scaling, master_weights
+from jaxdist.execution.checks.shared_state import check_types
 from jaxdist.execution.gradient import where_active
 from jaxdist.execution.loss import after_update, counters, declared_metrics, legacy_keys
 from jaxdist.execution.loss.declared_metrics import Declared
@@ -135,6 +136,7 @@ def worker_step(
     )
     if overflow is None:
         new_state = update()
+        check_types(state, new_state)
     else:
         new_state = loss_scaling.skip_if_overflowed(overflow, update, state)
         new_state = loss_scaling.adjust_scale(new_state, overflow, active)

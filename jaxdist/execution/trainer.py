@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
 from jaxdist.adapter.split_model import merge, split
+from jaxdist.adapter.structure import flattening_once
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
@@ -23,6 +24,7 @@ from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.loss_probe import Sample
 from jaxdist.execution.loss_scaling import fit_scale
+from jaxdist.execution.model_reader import ModelReader
 from jaxdist.execution.optimizer_transfer import (
     Unpacked,
     continue_training,
@@ -47,6 +49,7 @@ from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
+from jaxdist.utils.garbage_collection import without_collections
 from jaxdist.worker import AXIS
 
 
@@ -90,7 +93,8 @@ class Trainer:
         self._placer = BatchPlacer(spec, mesh)
         self._same_batches = SameBatches(spec, mesh, self._placer)
         self._dispatcher = StepDispatcher(spec, mesh)
-        self._evaluator = Evaluator(spec, mesh, programs)
+        self._reader = ModelReader(spec, programs)
+        self._evaluator = Evaluator(spec, mesh, programs, self._reader)
         self._total_bytes = TotalBytes()
         # The layouts of batches that go to the jitted step as they are, and whether these are on the host.
         self._ready_layouts: dict[Any, bool] = {}
@@ -144,7 +148,10 @@ class Trainer:
         Raises:
           Refused: `opt_state` does not fit the optimizer, or the algorithm has no inner optimizer.
         """
-        state = self._init_from_scratch(params, share_frozen=share_frozen)
+        if is_function(params):
+            params = sharded_init.build_or_trace_params(params, self.spec.untrained, self.spec.axes)
+        with without_collections(), flattening_once():
+            state = self._init_from_scratch(params, share_frozen=share_frozen)
         if opt_state is None and step is None:
             return state
 
@@ -155,8 +162,6 @@ class Trainer:
         )
 
     def _init_from_scratch(self, params: Any, *, share_frozen: bool) -> State:
-        if is_function(params):
-            params = sharded_init.build_or_trace_params(params, self.spec.untrained, self.spec.axes)
         self._take_mesh_of(params)
         if share_frozen and frozen.has_frozen_arrays(
             sharded_init.param_shapes(params, self.spec.untrained)
@@ -216,7 +221,9 @@ class Trainer:
 
     def _abstract_state(self, params: Params, annotated: Annotations) -> State:
         """The shapes and shardings of the state; warns once of large arrays that are replicated."""
-        state = program.abstract_state(self.spec, self.inner_mesh, params, annotated)
+        state = program.abstract_state(
+            self.spec, self.inner_mesh, params, annotated, init=self.programs.init
+        )
         free = self.spec.axes.example_axes.free
         self._checks.warn_once(
             state_sharding.describe_replicated_state(state, self.inner_mesh, free)
@@ -269,6 +276,10 @@ class Trainer:
         if is_function(params):
             with jax.set_mesh(self.spec.axes.mesh_of_model):
                 params = sharded_init.trace_params(params, self.spec.untrained, self.spec.axes)
+        with without_collections(), flattening_once():
+            return self._describe_state(params)
+
+    def _describe_state(self, params: Params | TracedParams) -> State:
         self._take_mesh_of(params)
         if isinstance(params, TracedParams):
             params = params.shapes
@@ -298,7 +309,7 @@ class Trainer:
           means over the workers that took part in the step. The algorithm's own report is added. With
           `metrics="workers"`, `metrics["workers"]` holds the values of each worker instead of the means.
         """
-        with interrupts.DelayedInterrupt(state):
+        with interrupts.DelayedInterrupt(state), without_collections():
             return self._run(state, batch, leading=0)
 
     @under_any_mesh
@@ -313,7 +324,7 @@ class Trainer:
           The state after k steps, and metrics `[k, ...]`. Means over workers are taken once, after the last
           step. Until then each device holds loss and aux of all k steps: keep aux or k small.
         """
-        with interrupts.DelayedInterrupt(state):
+        with interrupts.DelayedInterrupt(state), without_collections():
             return self._run(state, batches, leading=1)
 
     @under_any_mesh
@@ -355,7 +366,8 @@ class Trainer:
           batch: as for `step`, or its shapes.
           leading: 1 for a batch of `steps`, else 0.
         """
-        self._check_step(state, self._as_arrays(batch, leading), leading)
+        with without_collections():
+            self._check_step(state, self._as_arrays(batch, leading), leading)
 
     def _check_step(self, state: State, batch: PyTree, leading: int) -> None:
         self._adopt_layouts(state)
@@ -387,11 +399,9 @@ class Trainer:
           share_frozen: return the state's frozen arrays instead of a copy. They stay valid after `step` and
             `steps`, but not after `compiled` or another function that donates the whole state.
         """
-        checks.check_state(state)
-        model = self.programs.full_readout(state)
-        if not share_frozen:
-            model = frozen.copy_frozen(model)
-        return self._give_model(model, state)
+        flat_state = self._dispatcher.flatten(state)
+        self._adopt_layouts(state)
+        return merge(self._reader.read(flat_state, share_frozen=share_frozen).unflatten())
 
     @under_any_mesh
     def unpack(self, state: State[ModelT], *, like: PyTree = None) -> Unpacked[ModelT]:
@@ -413,14 +423,9 @@ class Trainer:
         opt_state = read_optimizer_state(
             self.spec, self.inner_mesh, self._move_step_back(state), params, like=like
         )
-        return Unpacked(self._give_model(params, state), opt_state, int(state.step))
-
-    def _give_model(self, model: Params, state: State) -> Any:
-        """A split model from a state in the user's type, on the user's mesh."""
         if self.spec.axes.user is not None:
-            self._adopt_layouts(state)
-            model = self.spec.axes.user.move_model(model, self.spec.axes.layouts)
-        return merge(model)
+            params = self.spec.axes.user.move_model(params, self.spec.axes.layouts)
+        return Unpacked(merge(params), opt_state, int(state.step))
 
     def _move_step(self, state: State) -> State:
         """Gives the user a state from a program that must not name the user's mesh."""
@@ -444,9 +449,8 @@ class Trainer:
         Args:
           state: the current state; not donated.
           metric: `metric(params, batch)` -> a pytree of arrays. It compiles once, also as a lambda in a loop,
-            and again if a value that it reads from outside has changed. To notice that, each call traces it,
-            which takes about 100 ms for a large model. A `jax.jit(metric)` that you create once is traced
-            only once.
+            and again if a value that it reads from outside has changed. One that may read a file, draw with
+            NumPy or use another library than JAX's is traced at each call, unless it is a `jax.jit(metric)`.
           batch: the same examples for all workers, without a worker axis.
         """
         check_function("metric", metric, "params", "batch")
@@ -454,9 +458,10 @@ class Trainer:
         self._checks.check_evaluation_batch(batch)
         self._same_batches.check_evaluation(batch)
 
-        checks.check_state(state)
+        flat_state = self._dispatcher.flatten(state)
         self._adopt_layouts(state)
-        result = self._evaluator.evaluate(self._move_step_back(state), metric, batch)
+        with without_collections():
+            result = self._evaluator.evaluate(self._move_step_back(flat_state), metric, batch)
         return self._to_user_mesh(result)
 
     @under_any_mesh
@@ -472,7 +477,10 @@ class Trainer:
           (`jd.targets`).
         """
         state = self.abstract_state(params)
-        batch = self._as_arrays(batch, 0)
+        with without_collections():
+            return self._lower_step(state, self._as_arrays(batch, 0))
+
+    def _lower_step(self, state: State, batch: PyTree) -> Any:
         worker_shapes = self._placer.find_worker_shapes(batch, leading=0)
         self._checks.check_batch(worker_shapes, leading=0)
         with enter_layout(self.spec, batch, leading=0):

@@ -145,7 +145,24 @@ def walk_constants(*programs: ClosedJaxpr) -> Iterator[Any]:
 
 def call_traced(program: ClosedJaxpr, result: Any, *args: Any) -> Any:
     """Calls a jaxpr with the leaves of pytrees, and returns a pytree like `result`."""
-    structure = jax.tree.structure(result)
+    return call_flat(program, jax.tree.structure(result), *args)
+
+
+def trace_flat(function: Callable[..., Any], *args: Any, **options: Any) -> tuple[ClosedJaxpr, Any]:
+    """`jax.make_jaxpr` with the structure of the result. JAX sees only leaves, which is much faster."""
+    leaves, structure = jax.tree.flatten(args)
+    structures = []
+
+    def flat_function(*leaves: Any) -> list[Any]:
+        results, result_structure = jax.tree.flatten(function(*structure.unflatten(leaves)))
+        structures.append(result_structure)
+        return results
+
+    return jax.make_jaxpr(flat_function, **options)(*leaves), structures[0]
+
+
+def call_flat(program: ClosedJaxpr, structure: Any, *args: Any) -> Any:
+    """Calls a result of `trace_flat`."""
     return structure.unflatten(jaxpr_as_fun(program)(*jax.tree.leaves(args)))
 
 

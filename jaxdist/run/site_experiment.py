@@ -71,15 +71,17 @@ def make_site(experiment: Experiment, *, task: Task, workers: int, **changes: An
     assert outer is not None, "check_joint has passed"
     mine = _list_own_workers(joint, workers)
     evaluations = {name: _of_workers(each, mine) for name, each in task.evaluations.items()}
+    algorithm = experiment.algorithm
+    local_steps = algorithm._replace(
+        init=lambda params: outer.start(algorithm.init(params)),
+        update=outer.update,
+        outer_step=outer,
+        variants=None,
+    )
+    features = algorithm.features._replace(rebuild=None, shard_shared=None, is_site=True)
     return dataclasses.replace(
         experiment,
-        algorithm=experiment.algorithm._replace(
-            init=lambda params: outer.start(experiment.algorithm.init(params)),
-            update=outer.update,
-            outer_step=outer,
-            variants=None,
-            features=experiment.algorithm.features._replace(rebuild=None, is_site=True),
-        ),
+        algorithm=local_steps._replace(features=features),
         task=task._replace(evaluations=evaluations),
         workers=len(mine),
         joint=dataclasses.replace(joint, workers=workers),

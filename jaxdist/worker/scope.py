@@ -59,6 +59,7 @@ class Scope(NamedTuple):
       forbidden: the error that a collective raises here; empty if they are allowed.
       layouts: the shape of each parameter, and how it is split over the devices of a worker.
       sums_by_layer: whether the gradients of a scan over layers are summed inside the backward pass.
+      tuned: whether a step may take a faster form, which a run's fingerprint must not see.
     """
 
     me: jax.Array | None = None
@@ -77,6 +78,7 @@ class Scope(NamedTuple):
     forbidden: str = ""
     layouts: Layouts = ()
     sums_by_layer: bool = False
+    tuned: bool = False
 
 
 _DEFAULT_SCOPE = Scope()
@@ -114,6 +116,7 @@ def enter(
     first: int = 0,
     layouts: Layouts = (),
     sums_by_layer: bool = False,
+    tuned: bool = False,
 ) -> Iterator[None]:
     """Sets how workers are placed on devices, while one step is traced."""
     placement = _override(
@@ -128,6 +131,7 @@ def enter(
         bucket_bytes=bucket_bytes,
         link=link,
         sums_by_layer=sums_by_layer,
+        tuned=tuned,
     )
     with placement, _TRACE(object()):
         yield

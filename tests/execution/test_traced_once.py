@@ -80,10 +80,13 @@ def test_another_precision_traces_the_loss_again(form):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("workers", [1, 4, 16])
-def test_a_state_that_is_restored_from_shapes_compiles_one_step(tmp_path, workers):
+@pytest.mark.parametrize(("workers", "spread"), [(1, False), (1, True), (4, False), (16, False)])
+def test_a_state_that_is_restored_from_shapes_compiles_one_step(tmp_path, workers, spread):
     algorithm = jd.diloco(optax.sgd(0.1, momentum=0.9), optax.sgd(0.7, momentum=0.9), period=2)
-    first, second = (jd.execute(algorithm, counted()[0], workers=workers) for _ in range(2))
+    first, second = (
+        jd.execute(algorithm, counted()[0], workers=workers, spread_examples=spread)
+        for _ in range(2)
+    )
     batch = X.reshape(workers, -1, 3)
     jd.checkpoint.save(tmp_path, 0, first.init(jnp.zeros(3)))
     state = jd.checkpoint.restore(tmp_path, second.abstract_state(jnp.zeros(3))).state

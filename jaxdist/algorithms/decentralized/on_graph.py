@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.base import Algorithm, MeanReadout, Resize, State, size_bytes
+from jaxdist.algorithms.base import Algorithm, Features, MeanReadout, Resize, State, size_bytes
 from jaxdist.algorithms.decentralized.push_sum_weights import quotient
 from jaxdist.algorithms.decentralized.topology_checks import messages_per_step
 from jaxdist.algorithms.resize_rules import AVERAGED
@@ -76,4 +76,5 @@ def on_graph(
         resize=resize,
         rooms=(tuple, local_type),
         inner=inner,
+        features=Features(is_builtin=True),
     )

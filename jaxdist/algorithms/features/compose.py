@@ -56,7 +56,7 @@ def compose(
     Raises:
       Refused: two of the features cannot be combined.
     """
-    shard_shared = algorithm.features.shard_shared
+    original = algorithm.features
     if clock is not None:
         algorithm = timed(algorithm, clock, network)
     composed = personal.with_personal(algorithm, untrained.personal)
@@ -73,8 +73,12 @@ def compose(
         evaluated_at=partial(_read_worker_model, algorithm),
         outer_step=outer,
     )
-    # The wrappers that were added here work with shards of the global model too.
-    return composed._replace(features=composed.features._replace(shard_shared=shard_shared))
+    # The wrappers that were added here work with shards of the global model too, and are built in.
+    features = composed.features._replace(
+        shard_shared=original.shard_shared,
+        is_builtin=original.is_builtin,
+    )
+    return composed._replace(features=features)
 
 
 def with_all_steps(composed: Algorithm) -> Algorithm:

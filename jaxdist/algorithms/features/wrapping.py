@@ -79,10 +79,12 @@ def wrapper(
             def rebuild(change: Change) -> Algorithm:
                 return wrap(change_innermost(algorithm, change), *args, **options)
 
+            features = result.features._replace(
+                rebuild=rebuild, is_builtin=algorithm.features.is_builtin
+            )
             if not not_joint:
-                return result._replace(features=result.features._replace(rebuild=rebuild))
-            features = result.features._replace(rebuild=rebuild, not_joint=not_joint)
-            return result._replace(outer_step=None, features=features)
+                return result._replace(features=features)
+            return result._replace(outer_step=None, features=features._replace(not_joint=not_joint))
 
         return wrap
 

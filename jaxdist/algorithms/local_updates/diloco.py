@@ -135,6 +135,7 @@ def diloco(
     period = check_period("period", period)
     chosen_reducer = reduction.choose_reducer("diloco", compressor, reducer)
     is_robust = isinstance(reducer, reduction.Robust)
+    is_exact = compressor is None and reducer is None
 
     def init(params: Params) -> State:
         residual = chosen_reducer.init(upcast(params))
@@ -155,7 +156,7 @@ def diloco(
         # d = 1/W sum_i (z - x_i)
         d_i = rounds.displacement(state)
         old_residual = reduction.Residual(state.shared.residual, state.local.residual)
-        has_moments = keeps_moments(outer, state.shared.params)
+        has_moments = not is_exact and keeps_moments(outer, state.shared.params)
         d, residual = chosen_reducer.mean(
             d_i, old_residual, key=key, step=t // period, remembered=has_moments
         )
@@ -186,7 +187,6 @@ def diloco(
     if compressor is None and not isinstance(reducer, PowerSGD):
         site_rounds = with_aggregator(rounds, reducer)
 
-    is_exact = compressor is None and reducer is None
     return Algorithm(
         name="diloco",
         init=init,
@@ -210,6 +210,7 @@ def diloco(
             is_robust=is_robust,
             readout_period=period,
             round_steps=period,
+            is_builtin=True,
             # A compressed message is that of a whole delta, so each worker needs all of z.
             shard_shared=partial(_shard_shared, outer) if is_exact else None,
         ),

@@ -353,6 +353,7 @@ def _federated(
             is_robust=rounds.reducer is not None,
             readout_period=local_steps,
             round_steps=local_steps,
+            is_builtin=True,
             aggregate=lambda d_i, step: clients.aggregate_deltas(d_i, step // local_steps),
         ),
     )

@@ -9,6 +9,7 @@ import optax
 from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    Features,
     OuterStep,
     State,
     check_optimizer,
@@ -191,6 +192,7 @@ def local_sgd(
         rooms=(tuple, LocalSgdLocal),
         outer_step=rounds if suits_sites else None,
         inner=inner,
+        features=Features(is_builtin=True),
     )
 
 

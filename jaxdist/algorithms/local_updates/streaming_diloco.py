@@ -292,6 +292,7 @@ def _streaming(
         features=Features(
             readout_period=turns.spacing,
             round_steps=turns.period,
+            is_builtin=True,
             shard_shared=partial(_shard_shared, outer, fragments) if compressor is None else None,
         ),
     )

@@ -173,7 +173,7 @@ def all_reduce(
         resize=REDUCED,
         rooms=(AllReduceShared, AllReduceLocal),
         inner=inner,
-        features=Features(is_robust=is_robust),
+        features=Features(is_robust=is_robust, is_builtin=True),
     )
 
 

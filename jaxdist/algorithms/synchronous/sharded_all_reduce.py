@@ -11,6 +11,7 @@ from jax.typing import DTypeLike
 from jaxdist import worker
 from jaxdist.algorithms.base import (
     Algorithm,
+    Features,
     MeanUpdate,
     Resize,
     State,
@@ -151,6 +152,7 @@ def sharded_all_reduce(
         readout=lambda state: state.shared.params,
         synchronization=waiting.everyone(sharded=True),
         inner=inner,
+        features=Features(is_builtin=True),
         **shard(inner, dtype),
     )
 

@@ -1,6 +1,7 @@
 """Checks that an algorithm keeps per-worker values out of `State.shared`, by tracing it once."""
 
 import functools
+import re
 from collections.abc import Callable
 from itertools import compress
 from typing import Any
@@ -11,6 +12,7 @@ from jax import lax
 from jax.sharding import AbstractMesh, AxisType, Mesh
 
 from jaxdist import worker
+from jaxdist.adapter.split_model import get_trained_part
 from jaxdist.algorithms.base import Algorithm, MeanUpdate, State
 from jaxdist.errors import Refused
 from jaxdist.execution.sharding import offloading
@@ -19,6 +21,24 @@ from jaxdist.utils import error_texts, keys
 
 # The worker axis has this name during the check, so that an algorithm cannot name it.
 HIDDEN_AXIS = "axis of workers, whose name is jaxdist's own"
+
+
+def select_one_of_each_kind(params: Params) -> Params | None:
+    """The trained arrays of a model, with None for each that is like a later one; None if few are.
+
+    Two arrays are alike if they have the same type, and their paths differ only in numbers.
+
+    >>> select_one_of_each_kind([{"w": jnp.ones(()), "b": jnp.ones(())}] * 2)[0]
+    {'b': None, 'w': None}
+    """
+    leaves, structure = jax.tree.flatten_with_path(get_trained_part(params))
+    kinds = [
+        (re.sub(r"\d", "", jax.tree_util.keystr(path)), x.shape, x.dtype) for path, x in leaves
+    ]
+    chosen = {*dict(zip(kinds, range(len(kinds)), strict=True)).values()}
+    if 2 * len(chosen) > len(leaves):  # That would save little.
+        return None
+    return structure.unflatten(x if i in chosen else None for i, (_, x) in enumerate(leaves))
 
 
 def check_state_by_tracing(
@@ -80,7 +100,7 @@ def check_state_by_tracing(
         )
 
         _check_shared("update", new, lanes)
-        _check_types(state, new)
+        check_types(state, new)
         _check_not_per_worker("readout", algorithm.readout(new), lanes, "worker.mean(...) it")
         if algorithm.active is not None:
             algorithm.active(state)
@@ -160,17 +180,20 @@ def _check_not_per_worker(where: str, tree: PyTree, lanes: int, fix: str) -> Non
         )
 
 
-def _check_types(old: State, new: State) -> None:
-    old_leaves, old_structure = jax.tree.flatten_with_path(jax.tree.map(jnp.asarray, old))
-    new_leaves, new_structure = jax.tree.flatten_with_path(jax.tree.map(jnp.asarray, new))
+def check_types(old: State, new: State) -> None:
+    """Rejects an update that changes the structure of the state, or a shape or dtype."""
+    old_leaves, old_structure = jax.tree.flatten(old)
+    new_leaves, new_structure = jax.tree.flatten(new)
     if old_structure != new_structure:
         raise Refused(
             f"the algorithm's update changed the structure of the state from {old_structure} to "
             f"{new_structure}; return the same pytree that init returns"
         )
 
-    for (path, a), (_, b) in zip(old_leaves, new_leaves, strict=True):
+    types = zip(map(jax.typeof, old_leaves), map(jax.typeof, new_leaves), strict=True)
+    for i, (a, b) in enumerate(types):
         if a.shape != b.shape or a.dtype != b.dtype:
+            path, _ = jax.tree.leaves_with_path(old)[i]
             raise Refused(
                 f"the algorithm's update turned state{jax.tree_util.keystr(path)} from {a.dtype}"
                 f"{list(a.shape)} into {b.dtype}{list(b.shape)}; cast it back: a step is compiled once"

@@ -51,6 +51,7 @@ class TrainerChecks:
         self._programs = programs
         self._checked_params: set[Signature] = set()
         self._checked_batches: set[Signature] = set()
+        self._param_shapes: dict[Signature, Params] = {}  # by the signature of a state
         self._shown_warnings: set[str] = set()
         # The findings of the one measurement that a trainer makes.
         self._measured: list[detectors.Finding] | None = None
@@ -101,7 +102,9 @@ class TrainerChecks:
         placed = program.with_shardings(params, shardings)
         workers = user.mesh, user.worker_axis, spec.workers
         if may_multiply_state(placed, *workers):
-            state = program.abstract_state(spec, self._mesh, params, annotated)
+            state = program.abstract_state(
+                spec, self._mesh, params, annotated, init=self._programs.init
+            )
             self.warn_once(describe_multiplied_state(state, placed, *workers))
 
     def check_state_once(self, params: Params) -> None:
@@ -175,7 +178,11 @@ class TrainerChecks:
                 self.warn_once(finding.warning)
 
     def _find_param_shapes(self, state: State) -> Params:
-        return worker_traces.without_axes(jax.eval_shape(self._programs.evaluated_at, state), 1)
+        signature = tree_signature(state)
+        if signature not in self._param_shapes:
+            models = jax.eval_shape(self._programs.evaluated_at, state)
+            self._param_shapes[signature] = worker_traces.without_axes(models, 1)
+        return self._param_shapes[signature]
 
     def _trace_step(self, state: State, rows: PyTree) -> detectors.TracedStep:
         params = self._find_param_shapes(state)

@@ -19,8 +19,9 @@ from jaxdist.utils.result_warnings import ignore_warnings
 
 def without_axes(tree: PyTree, count: int) -> PyTree:
     """The shapes of arrays without their first `count` axes."""
-    shapes = jax.eval_shape(lambda tree: tree, tree)
-    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape[count:], x.dtype), shapes)
+    leaves, structure = jax.tree.flatten(tree)
+    shapes = jax.eval_shape(lambda leaves: leaves, leaves)
+    return structure.unflatten(jax.ShapeDtypeStruct(x.shape[count:], x.dtype) for x in shapes)
 
 
 def loss_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> LossTrace:

@@ -16,7 +16,7 @@ from jaxdist.execution.rewrites.overlap_gradients import hoist_reductions
 from jaxdist.jaxprs import AnyJaxpr, JaxprEqn, Primitive, get_array_type, jaxpr_as_fun
 from jaxdist.jaxprs.editing import list_shapes, replace_equations, trace_equation
 from jaxdist.jaxprs.table import CALLS, CONTROL_FLOW, find_hidden_body, get_primitive_name
-from jaxdist.jaxprs.traversal import call_traced, is_jaxpr, walk_equations
+from jaxdist.jaxprs.traversal import call_flat, is_jaxpr, walk_equations
 from jaxdist.type_aliases import PyTree
 
 # A function of the operands of an equation, which computes its results in another way.
@@ -54,15 +54,20 @@ def apply_rewrites(
     """
 
     def call(*args: PyTree) -> PyTree:
+        leaves, structure = jax.tree.flatten(args)
+        structures = []
+
         # Inside one jitted call, the rewritten jaxpr is bound at once instead of equation by equation.
         @jax.jit
-        def workers(*args: PyTree) -> PyTree:
-            return function(*args)
+        def workers(*leaves: jax.Array) -> list[jax.Array]:
+            results, result_structure = jax.tree.flatten(function(*structure.unflatten(leaves)))
+            structures.append(result_structure)
+            return results
 
         with newton_schulz.marking():
-            program, result = jax.make_jaxpr(workers, return_shape=True)(*args)
+            program = jax.make_jaxpr(workers)(*leaves)
         rewriter = _Rewriter(rules, passes, sums_by_layer=sums_by_layer)
-        return call_traced(rewriter.rewrite_jaxpr(program), result, args)
+        return call_flat(rewriter.rewrite_jaxpr(program), structures[0], leaves)
 
     return call
 

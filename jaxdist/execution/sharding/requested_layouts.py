@@ -1,6 +1,8 @@
 """Keeps the layouts and the kinds of memory that a model or an optimizer chooses for its own arrays."""
 
+import dataclasses
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -17,7 +19,7 @@ from jaxdist.execution.step import initial_state
 from jaxdist.execution.step_spec import StateSpec
 from jaxdist.execution.worker_map import STATE_AXES
 from jaxdist.jaxprs import get_array_type
-from jaxdist.jaxprs.traversal import call_traced
+from jaxdist.jaxprs.traversal import call_flat, trace_flat
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import AXIS
 
@@ -43,33 +45,48 @@ def keep_on_host(shardings: PyTree, annotated: Annotations) -> PyTree:
     return jax.tree.structure(shardings).unflatten(leaves)
 
 
-def trace_state(
-    spec: StateSpec, over_workers: Callable[..., Any], params: Params
-) -> tuple[State, list[Request]]:
-    """The shapes of the initial state for parameters with shardings, and the request of each leaf."""
-    requests = []
+@jax.tree_util.register_static
+@dataclasses.dataclass(frozen=True)
+class Requests:
+    """The request of each leaf of a state, as the static result of a jitted function."""
 
-    def init(params: Params) -> State:
-        trace = jax.make_jaxpr(lambda params: initial_state(spec, params), return_shape=True)
-        program, shapes = trace(params)
+    of_leaves: tuple[Request, ...]
+
+
+Init = Callable[[Params], tuple[State, Requests]]
+
+
+def jit_init(spec: StateSpec, over_workers: Callable[..., Any]) -> Init:
+    """Makes the initial state of all workers; its shapes and its program share one trace."""
+
+    def init_worker(params: Params) -> tuple[State, Requests]:
+        program, shapes = trace_flat(partial(initial_state, spec), params)
         shardings = find_requested_shardings(program, reads_constraints=True)
+        requests = []
         for result in program.jaxpr.outvars:
             kind = get_array_type(result)
             sharding = kind.sharding if spec.axes.keeps_types else shardings.get(id(result))
             is_on_host = kind.memory_space is jax.memory.Space.Host
             requests.append(Request(sharding and sharding.spec, is_on_host))
-        return call_traced(program, shapes, params)
+        return call_flat(program, shapes, params), Requests(tuple(requests))
 
-    return jax.eval_shape(over_workers(init, (None,), STATE_AXES), params), requests
+    @partial(jax.jit, static_argnums=0)
+    def init(_findings: Any, params: Params) -> tuple[State, Requests]:
+        return over_workers(init_worker, (None,), (STATE_AXES, None))(params)
+
+    # A trainer learns these only from its first model and batch.
+    return lambda params: init(
+        (spec.initial_scale, spec.axes.layouts, spec.axes.keeps_types), params
+    )
 
 
-def grant(requests: list[Request], shardings: State) -> State:
+def grant(requests: Requests, shardings: State) -> State:
     """The shardings of a state with those that were requested."""
     leaves, structure = jax.tree.flatten(shardings)
     first_local = len(leaves) - len(jax.tree.leaves(shardings.local))
     granted = [
         _grant_one(request, sharding, is_local=i >= first_local)
-        for i, (request, sharding) in enumerate(zip(requests, leaves, strict=True))
+        for i, (request, sharding) in enumerate(zip(requests.of_leaves, leaves, strict=True))
     ]
     return structure.unflatten(granted)
 

@@ -19,6 +19,7 @@ from jaxdist.execution.whole_batch.outline import LOSS, Outline, Role, list_resu
 from jaxdist.execution.whole_batch.plan import Plan, Split
 from jaxdist.execution.whole_batch.programs import Programs
 from jaxdist.execution.worker_map import STATE_AXES
+from jaxdist.jaxprs.traversal import trace_flat
 from jaxdist.utils.result_warnings import ignore_warnings
 
 # With this name in `allow=`, each part of a batch has a loss of its own.
@@ -61,7 +62,7 @@ def trace_split(spec: StepSpec, over_workers: Callable[..., Any], state: State) 
         splits.append(find_split(spec, state))
         return state.step
 
-    jax.eval_shape(over_workers(ask, (STATE_AXES,), None), state)
+    trace_flat(over_workers(ask, (STATE_AXES,), None), state)
     return splits[0]
 
 

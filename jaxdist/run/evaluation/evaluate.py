@@ -152,14 +152,14 @@ class Evaluator:
 
         readout = self._trainer.programs.readout(state)
         workers, programs = self._read_workers(state)
-        comparison = None
-        if any(runner.has_worst for runner in runners.values()):
-            comparison = programs.comparer.compare(workers.source, readout)
-        consensus, comparison = jax.device_get(
-            (programs.distance(workers.source, readout), comparison)
-        )
-        is_equal = comparison is not None and bool(comparison.is_equal)
-        may_agree = comparison is not None and bool(comparison.may_agree)
+        consensus = 0.0
+        is_equal = may_agree = self._trainer.programs.has_one_model(state)
+        if not is_equal:
+            consensus = programs.distance(workers.source, readout)
+            if any(runner.has_worst for runner in runners.values()):
+                is_equal, may_agree = jax.device_get(
+                    programs.comparer.compare(workers.source, readout)
+                )
 
         # With their own examples, workers get other results even from one model.
         postponed = [
@@ -208,7 +208,7 @@ class Evaluator:
     def _read_workers(self, state: PyTree) -> tuple[WorkerModels, _PointPrograms]:
         # A large model has no room for a copy of the workers' parameters, so each program takes them from
         # the state.
-        if is_large(self._trainer, state):
+        if is_large(self._trainer, state) or self._trainer.programs.has_one_model(state):
             return WorkerModels(state, is_state=True), self._of_state
         return WorkerModels(self._points_of(state), is_state=False), _OF_POINTS
 

@@ -47,6 +47,7 @@ from jaxdist.run.export.stored_readout import Signature, StoredReadout
 from jaxdist.storage import manifest, paths
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import Log, PyTree
+from jaxdist.utils.garbage_collection import without_collections
 from jaxdist.utils.keys import is_key, wrapped_like
 
 # The folders to which each trainer's model has been written. Each start of a run has its own trainer, which
@@ -66,6 +67,7 @@ class _Readout(NamedTuple):
         return None if isinstance(self.function, bytes) else self.function
 
 
+@without_collections()
 def write_programs(
     folder: Path, task: Task, trainer: Trainer, state: State, log: Log = lambda line: None
 ) -> bool:
@@ -86,13 +88,14 @@ def write_programs(
         return False
 
     params = jax.eval_shape(trainer.programs.readout, state)
+    shapes = jax.tree.map(make_shape, state)
     spec = trainer.spec
     try:
-        readouts, functions = _serialize_readouts(spec, params)
+        readouts, functions = _serialize_readouts(spec, shapes)
         if spec.algorithm.features.round_steps > 1:
             variant = f"{FULL}_"
             full_spec = spec._replace(algorithm=with_all_steps(spec.algorithm))
-            full_readouts, full_functions = _serialize_readouts(full_spec, params)
+            full_readouts, full_functions = _serialize_readouts(full_spec, shapes)
             readouts[FULL] = {**full_readouts, "variant": variant}
             functions |= {variant + name: x for name, x in full_functions.items()}
     except Exception as error:  # A readout may call the host.
@@ -159,16 +162,16 @@ def _write_if_changed(target: Path, about: dict[str, Any], programs: Mapping[str
 
 
 def _serialize_readouts(
-    spec: StepSpec, params: PyTree
+    spec: StepSpec, state: State
 ) -> tuple[dict[str, Any], dict[str, StoredReadout]]:
     """The fields of model.json that describe the readout and the clients, and their functions by file."""
-    readout = _serialize_readout(spec, params, _read_out)
+    readout = _serialize_readout(spec, state, _read_out)
     fields: dict[str, Any] = {"arrays": readout.arrays, "readout": readout.operations}
     functions = {READOUT: readout.function}
     if not spec.untrained.personal:
         return fields, functions
 
-    client = _serialize_readout(spec, params, _read_client, index_count=2)
+    client = _serialize_readout(spec, state, _read_client, index_count=2)
     bank = spec.algorithm.bank
     fields["first"] = spec.first
     fields["clients"] = {
@@ -195,12 +198,12 @@ def _read_client(
 
 
 def _serialize_readout(
-    spec: StepSpec, params: PyTree, read: Callable[..., PyTree], *, index_count: int = 0
+    spec: StepSpec, state: State, read: Callable[..., PyTree], *, index_count: int = 0
 ) -> _Readout:
     """Serializes a function from a state to a model, as `readout_ir` or StableHLO, with the arrays it reads.
 
     Args:
-      params: the shapes of the model.
+      state: the shapes of the state.
       read: `read(spec, mesh, state, *indices)` returns a model.
       index_count: the number of int32 scalars that `read` takes. The serialized function takes them after
         the arrays.
@@ -209,7 +212,6 @@ def _serialize_readout(
     # The sharding names axes that this mesh lacks.
     execution = spec.execution._replace(sharding=None)
     spec = spec._replace(alone=spec.workers == 1, execution=execution)
-    state = jax.tree.map(make_shape, program.abstract_state(spec, mesh, params, ()))
     leaves, structure = jax.tree.flatten(state)
 
     def model(data: list[jax.Array], *indices: jax.Array) -> list[jax.Array]:

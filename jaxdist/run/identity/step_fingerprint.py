@@ -29,13 +29,14 @@ from jaxdist.execution.whole_batch.planning import plan_loss, trace_split
 from jaxdist.jaxprs import ClosedJaxpr, digests
 from jaxdist.jaxprs.questions import Answer, draws_numbers, has_custom_derivative
 from jaxdist.jaxprs.table import get_primitive_name
-from jaxdist.jaxprs.traversal import walk_equations
+from jaxdist.jaxprs.traversal import trace_flat, walk_equations
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity.fingerprint import Fingerprint
 from jaxdist.run.record.as_json import as_json
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import compat
+from jaxdist.utils.garbage_collection import without_collections
 from jaxdist.utils.keys import is_key
 from jaxdist.utils.result_warnings import ignore_warnings
 from jaxdist.worker.layout import EXAMPLES
@@ -43,6 +44,7 @@ from jaxdist.worker.layout import EXAMPLES
 MOST_NUMBERS = 200
 
 
+@without_collections()
 def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
     """The parts of a fingerprint that describe the step, the initial state and the readout."""
     constants = Counter[float | str]()
@@ -212,7 +214,7 @@ def _trace_with_stand_in(
         programs = program.build(spec, mesh, tuned=False)
         # This drops the shardings, whose explicit axes the mesh here does not have.
         params = worker_traces.without_axes(checked.params, 0)
-        state = program.abstract_state(spec, mesh, params, ())
+        state = program.abstract_state(spec, mesh, params, (), init=programs.init)
         step = programs.step.trace(state, worker_traces.without_axes(checked.batch, 0))
         split = trace_split(spec, program.make_worker_map(spec, mesh), state)
         if only_step:
@@ -220,6 +222,10 @@ def _trace_with_stand_in(
 
         def read_models(state: PyTree) -> PyTree:
             return programs.readout(state), programs.evaluated_at(state)
+
+        # With these types, `start` reuses the trace of `abstract_state`.
+        shardings = program.param_shardings(spec, mesh, params, ())
+        typed_params = program.with_shardings(params, shardings)
 
         def init_leaves(params: PyTree) -> list[jax.Array]:
             leaves = jax.tree.leaves(programs.start((), params))
@@ -232,8 +238,8 @@ def _trace_with_stand_in(
             step.jaxpr,
             split,
             {
-                "readout": digests.digest_program(jax.make_jaxpr(read_models)(state)),
-                "initial_state": digests.digest_program(jax.make_jaxpr(init_leaves)(params)),
+                "readout": digests.digest_program(trace_flat(read_models, state)[0]),
+                "initial_state": digests.digest_program(trace_flat(init_leaves, typed_params)[0]),
                 "hyperparameters": compute_initial_values(init, params, state),
             },
         )

@@ -15,10 +15,10 @@ from jaxdist.adapter.split_model import get_trained_part
 from jaxdist.data.stream import Stream
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import jaxpr_flops
-from jaxdist.jaxprs.questions import Answer, has_unbounded_time
+from jaxdist.jaxprs.questions import Answer, has_custom_derivative, has_unbounded_time
 from jaxdist.processes import coordinator
 from jaxdist.run.experiment import Experiment, intervals
-from jaxdist.run.metrics.throughput import traced_gradient
+from jaxdist.run.metrics.throughput import traced_gradient, traced_loss
 from jaxdist.type_aliases import PyTree
 from jaxdist.worker.shapes import round_up
 
@@ -35,6 +35,8 @@ MEASURED_STEP = 3
 # CPU was measured on two cores; the value for accelerators is an estimate.
 LONG_STEP = {"cpu": 5e8}
 LONG_STEP_ELSEWHERE = 1e12
+# The gradient needs at most so many times the FLOPs of the loss, with activation checkpointing.
+MOST_GRADIENT_FACTOR = 4
 # Updating so many parameters takes as long, even if the gradient needs few FLOPs, as that of an embedding.
 MANY_PARAMETERS = {"cpu": 2.5e6}
 MANY_PARAMETERS_ELSEWHERE = 3e8
@@ -82,11 +84,16 @@ def _is_step_long(trainer: Trainer, params: PyTree, batch: PyTree) -> bool:
     if parameter_count > MANY_PARAMETERS.get(platform, MANY_PARAMETERS_ELSEWHERE):
         return True
 
-    gradient = traced_gradient(trainer, params, batch)
-    flops = jaxpr_flops.flops(gradient) * trainer.workers
-    if flops > LONG_STEP.get(platform, LONG_STEP_ELSEWHERE):
-        return True
-    return has_unbounded_time(gradient) is not Answer.NO
+    # Tracing the gradient is slow, so the loss decides wherever it can.
+    limit = LONG_STEP.get(platform, LONG_STEP_ELSEWHERE) / trainer.workers
+    program = traced_loss(trainer, params, batch)
+    flops = jaxpr_flops.flops(program) * trainer.spec.execution.accumulate
+    is_in_doubt = limit / MOST_GRADIENT_FACTOR < flops <= limit
+    is_plain = has_custom_derivative(program) is has_unbounded_time(program) is Answer.NO
+    if is_in_doubt or trainer.spec.loss.is_private or not is_plain:
+        program = traced_gradient(trainer, params, batch)
+        flops = jaxpr_flops.flops(program)
+    return flops > limit or has_unbounded_time(program) is not Answer.NO
 
 
 def steps_of_call(number: int, *, begin: int, end: int, size: int) -> range:

@@ -19,7 +19,6 @@ from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
 from jaxdist.run.loop.callback_hook import CallbackHook
-from jaxdist.run.loop.garbage_collection import freeze_live_objects
 from jaxdist.run.loop.hooks import Hook, HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.save_timing import SaveTiming
@@ -29,6 +28,7 @@ from jaxdist.run.metrics.packed_metrics import Metrics
 from jaxdist.run.metrics.profiling import Profiler
 from jaxdist.storage.run_files import INTERRUPTED_HOOK
 from jaxdist.type_aliases import PyTree, StopRequested
+from jaxdist.utils.garbage_collection import freeze_live_objects
 
 
 @dataclass

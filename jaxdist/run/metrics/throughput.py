@@ -131,6 +131,12 @@ def examples_in(trainer: Trainer, batch: PyTree) -> int:
     return trainer.workers * max(list_lengths(batch, axes, leading=1), default=1)
 
 
+def traced_loss(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:
+    """The jaxpr of the loss of one microbatch."""
+    shapes = worker_traces.without_axes(params, 0), worker_traces.without_axes(batch, 1)
+    return worker_traces.loss_trace(trainer.spec, trainer.mesh, *shapes).program
+
+
 def traced_gradient(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:
     """The jaxpr of one worker's gradient."""
 
@@ -140,9 +146,8 @@ def traced_gradient(trainer: Trainer, params: PyTree, batch: PyTree) -> Any:
 
 def attention_of(trainer: Trainer, params: PyTree, batch: PyTree) -> str:
     """The attention kernel of a step, or why it has none; see `jaxprs.attention_kernels.kernels`."""
-    shapes = worker_traces.without_axes(params, 0), worker_traces.without_axes(batch, 1)
-    traced = worker_traces.loss_trace(trainer.spec, trainer.mesh, *shapes)
-    return attention_kernels.kernels(traced.program, trainer.mesh.devices.flat[0].platform)
+    program = traced_loss(trainer, params, batch)
+    return attention_kernels.kernels(program, trainer.mesh.devices.flat[0].platform)
 
 
 def _rounded(value: float) -> float:

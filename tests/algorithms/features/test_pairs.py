@@ -126,7 +126,7 @@ ROWS = {
     "resize": "resize",
     "joint not_joint": "joint",
     "algorithm inner others loss_fn task workers seed steps execution execute as_optax rebuild": "",
-    "readout_period waits_for_server round_steps aggregate shard_shared is_site": "",
+    "readout_period waits_for_server round_steps aggregate shard_shared is_site is_builtin": "",
     "allow reproducible overlap compiler_options bucket_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
     "peak_flops callbacks evaluate_workers": "",

@@ -8,7 +8,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.run.loop.garbage_collection import freeze_live_objects
+from jaxdist.utils.garbage_collection import freeze_live_objects
 
 pytestmark = pytest.mark.medium
 

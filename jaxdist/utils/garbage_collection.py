@@ -1,4 +1,4 @@
-"""Keeps Python's garbage collector from stalling the training loop."""
+"""Keeps Python's garbage collector from stalling a trace or the training loop."""
 
 import contextlib
 import gc
@@ -25,3 +25,19 @@ def freeze_live_objects() -> Iterator[None]:
         yield
     finally:
         gc.unfreeze()
+
+
+@contextlib.contextmanager
+def without_collections() -> Iterator[None]:
+    """Lets the collector rest in a block that may trace.
+
+    A trace makes millions of objects that live until its end. Visiting them again and again takes a fifth of
+    the time, and frees none.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
