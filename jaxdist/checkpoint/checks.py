@@ -49,7 +49,10 @@ def _group_by_devices(arrays: Iterable[jax.Array]) -> list[list[jax.Array]]:
 @jax.jit
 def _has_nan(arrays: list[jax.Array]) -> jax.Array:
     """Checks arrays for NaN in one fused program, which allocates no mask of an array's size."""
-    on_devices = jax.device_put(arrays, jax.memory.Space.Device)
+    device = jax.memory.Space.Device
+    on_devices = [
+        x if jax.typeof(x).memory_space is device else jax.device_put(x, device) for x in arrays
+    ]
     return summarize_each(lambda x: jnp.isnan(x).any(), on_devices).any()
 
 

@@ -37,7 +37,7 @@ def summarize_each(summarize: Callable[..., Any], *lists: Sequence[jax.Array]) -
     def summarize_group(*columns: list[jax.Array]) -> Any:
         if len(columns[0]) == 1:
             return jax.tree.map(lambda x: x[None], summarize(*(x for (x,) in columns)))
-        return jax.vmap(summarize)(*map(jnp.stack, columns))
+        return jax.vmap(summarize)(*map(_stack, columns))
 
     groups = group_small_arrays(*lists)
     results = [
@@ -45,6 +45,11 @@ def summarize_each(summarize: Callable[..., Any], *lists: Sequence[jax.Array]) -
     ]
     order = np.argsort(np.concatenate(groups))
     return jax.tree.map(lambda *parts: jnp.concatenate(parts)[order], *results)
+
+
+def _stack(arrays: Sequence[jax.Array]) -> jax.Array:
+    # Without the barrier, XLA would compile the copy of each array into every kernel that reads the stack.
+    return jax.lax.optimization_barrier(jnp.stack(arrays))
 
 
 def group_small_arrays(*lists: Sequence[jax.Array]) -> list[list[int]]:
@@ -91,7 +96,7 @@ class Stacks:
     def stack(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         """The stacks of these arrays, which have the positions of the grouped ones."""
         members = ([arrays[i] for i in group] for group in self._groups)
-        return [jnp.stack(x) if len(x) > 1 else x[0] for x in members]
+        return [_stack(x) if len(x) > 1 else x[0] for x in members]
 
     def unstack(self, stacks: Sequence[jax.Array]) -> list[jax.Array]:
         """The inverse of `stack`."""

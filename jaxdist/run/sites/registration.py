@@ -36,6 +36,7 @@ from jaxdist.sites.protocol.config import Position
 from jaxdist.sites.protocol.records import distance
 from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
 from jaxdist.type_aliases import Log, Params
+from jaxdist.utils.garbage_collection import without_collections
 from jaxdist.utils.policies import (
     FORMULA,
     MODEL,
@@ -117,6 +118,7 @@ def write(
         _keep_summaries(agreement.open_folder(joint.root, keys), context.folder)
 
 
+@without_collections()
 def _describe_model(run: PreparedRun, joint: Joint, *, is_initial: bool) -> dict[str, Any]:
     """The facts that need the devices. All processes call this function."""
     workers = SiteWorkers.from_trainer(run.trainer)
@@ -139,6 +141,7 @@ def _count_merged_workers(experiment: Experiment) -> int:
     return experiment.task.metadata.get("merged_workers", 1)
 
 
+@without_collections()
 def _describe_optimizers(run: PreparedRun) -> dict[str, Any]:
     # Other versions of JAX or optax may compute the same with other constants, so each has its own entry.
     versions = f"JAX {jax.__version__} and optax {optax.__version__}"

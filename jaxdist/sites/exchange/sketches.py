@@ -6,6 +6,7 @@ sketch of a few numbers, which is compared with a tolerance.
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from jaxdist.adapter.leaves import format_path
 from jaxdist.algorithms.base import State
@@ -13,6 +14,7 @@ from jaxdist.algorithms.features.partition import SharedEntries
 from jaxdist.processes.global_arrays import whole_array
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils.keys import is_key
+from jaxdist.utils.per_array import summarize_each
 
 
 def sketch_untrained(state: State, *, is_initial: bool) -> dict[str, list[float]]:
@@ -51,16 +53,25 @@ def sketch_trained(x: jax.Array) -> jax.Array:
 
 def sketch_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
     """Returns `[tolerated distance, projection, projection]` of all floats; see `records.distance`."""
-    total = jnp.zeros(3, jnp.float32)
-    for i, x in enumerate(jax.tree.leaves(tree)):
-        if not is_key(x) and jnp.issubdtype(x.dtype, jnp.inexact):
-            relative = max(tolerance, 2 * float(jnp.finfo(x.dtype).eps))
-            x = _to_float32(x)
-            # Placeholders such as infinity would hide all else.
-            x = jnp.where(jnp.abs(x) < 1e15, x, 0)
-            terms = [x * make_factors(x.shape, 2 * i + seed) for seed in (1, 2)]
-            total += _sum_together([relative**2 * x * x, *terms])
-    return total.at[0].power(0.5)
+
+    def sketch_leaf(x: jax.Array, position: jax.Array) -> jax.Array:
+        relative = max(tolerance, 2 * float(jnp.finfo(x.dtype).eps))
+        x = _to_float32(x)
+        # Placeholders such as infinity would hide all else.
+        x = jnp.where(jnp.abs(x) < 1e15, x, 0)
+        # As a constant, the position would make XLA compile other kernels for each array of one shape.
+        position = jax.lax.optimization_barrier(position)
+        terms = [x * make_factors(x.shape, 2 * position + seed) for seed in (1, 2)]
+        return _sum_together([relative**2 * x * x, *terms])
+
+    leaves = jax.tree.leaves(tree)
+    positions = [
+        i for i, x in enumerate(leaves) if not is_key(x) and jnp.issubdtype(x.dtype, jnp.inexact)
+    ]
+    if not positions:
+        return jnp.zeros(3, jnp.float32)
+    sketches = summarize_each(sketch_leaf, [leaves[i] for i in positions], [*np.uint32(positions)])
+    return sketches.sum(0).at[0].power(0.5)
 
 
 def _to_float32(x: jax.Array) -> jax.Array:
@@ -94,7 +105,7 @@ def _projections(x: jax.Array, has_workers: bool) -> jax.Array:
     return jnp.stack([scale, jnp.sqrt((x * x).sum()), *sums])
 
 
-def make_factors(shape: tuple[int, ...], seed: int) -> jax.Array:
+def make_factors(shape: tuple[int, ...], seed: int | jax.Array) -> jax.Array:
     """Numbers from -1 to 1 that depend only on their index, by the finalizer of MurmurHash3."""
     bits = jnp.full(shape, seed, jnp.uint32)
     for axis in range(len(shape)):

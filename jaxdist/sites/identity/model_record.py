@@ -1,5 +1,6 @@
 """Describes the shapes, the initial parameters and the frozen arrays of a site."""
 
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,6 +16,7 @@ from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites.exchange import sketches
 from jaxdist.sites.exchange.site_workers import SiteWorkers
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.per_array import summarize_each
 from jaxdist.utils.policies import FIXED, INITIAL, MODEL, NORM, SHAPES
 
 
@@ -54,18 +56,20 @@ def describe_initial_params(workers: SiteWorkers, state: State) -> dict[str, Any
     """The norm of the trained parameters of all workers, and sketches of the arrays of all and of one."""
     names: list[str] = []
 
+    def sketch_rows(rows: jax.Array) -> tuple[jax.Array, ...]:
+        mean = jax.vmap(sketches.sketch_trained)(rows).mean(0)
+        return optax.tree.norm(rows, squared=True), sketches.sketch_trained(rows), mean
+
     @jax.jit  # One program, because a large model has no room for a copy of its parameters.
     def numbers(state: State) -> tuple[jax.Array, ...]:
         params = workers.read_params(state)
         leaves = jax.tree.leaves_with_path(params)
         names[:] = [format_path(to_path(path)) or "the only array" for path, _ in leaves]
-        stacked = [sketches.sketch_trained(x) for _, x in leaves]
-        mean = [jax.vmap(sketches.sketch_trained)(x).mean(0) for _, x in leaves]
-        return optax.tree.norm(params), jnp.stack(stacked), jnp.stack(mean)
+        return summarize_each(sketch_rows, [x for _, x in leaves])
 
-    norm, stacked, mean = map(whole_array, numbers(state))
+    squares, stacked, mean = map(whole_array, numbers(state))
     return {
-        NORM: float(norm),
+        NORM: math.sqrt(squares.sum()),
         INITIAL: dict(zip(names, stacked.tolist(), strict=True)),
         MODEL: dict(zip(names, mean.tolist(), strict=True)),
     }
