@@ -24,7 +24,7 @@ from jaxdist.run.config import command_line
 # parameters of that function are the options of the command.
 SELF_CONTAINED = (
     *("hand_written", "train_loop", "checkpoints"),
-    *("memory", "sharded_memory", "start_up", "short_runs"),
+    *("memory", "sharded_memory", "short_runs"),
 )
 # These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (
@@ -33,6 +33,7 @@ BY_REQUEST = (
     *("less_communication", "site_tuning", "four_sites", "recipe_trials", "lora_sites"),
     *("sites", "site_fine_tuning", "second_compression", "simulated_sites", "continued_sites"),
     *("private_sites", "private_step", "torch_loader", "busy_devices", "input_pipeline"),
+    "start_up",
 )
 BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
 # These read their own options and print their own results, and have no table that `--write` could renew.

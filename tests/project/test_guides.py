@@ -31,6 +31,9 @@ import contents
 PARTS = ("Start", "Training", "Algorithms", "Scale", "Sites")
 # The first two have tests of their own, and the others are indexes and tables that programs print.
 OTHERS = {"docs/start/tutorial", "docs/sites/consortium", "examples/README", "docs/scale/plan"}
+OTHERS.add(
+    "docs/sites/continued_pretraining"
+)  # tests/benchmarks/test_continued_sites.py runs its recipe.
 GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not in OTHERS]
 GUIDES += [
     "docs/reference/migrating",

@@ -1,0 +1,30 @@
+"""The benchmark of a start divides each job by its own baseline, which computes the same loss."""
+
+import runpy
+
+import jax
+import numpy as np
+import pytest
+from flax import nnx
+
+from benchmarks.speed import start_up
+
+
+def test_each_row_has_the_ratio_of_its_jobs(monkeypatch):
+    ours = {row.ours for row in start_up.ROWS.values()}
+    monkeypatch.setattr(start_up, "run_job", lambda job, blocks, _: blocks if job in ours else 2)
+    rows = start_up.measure(blocks=(3, 5), rounds=2).splitlines()
+    assert rows[0].endswith("| 36 arrays | 60 arrays |")
+    assert rows[2].endswith("| 1.50 (2.00 s) | 2.50 (2.00 s) |")
+    assert all("| 1.50 (" in row and "| 2.50 (" in row for row in rows[2:])
+
+
+@pytest.mark.slow
+def test_the_baselines_take_the_same_step(standard_promotion):
+    with jax.numpy_rank_promotion("allow"):
+        program = runpy.run_path(str(start_up.PROGRAM))
+        losses = []
+        for name in ("start_plain", "start_all_reduce", "start_plain_diloco", "start_diloco"):
+            loss = program[name](nnx.Linear(32, 32, rngs=nnx.Rngs(0)))[-1]
+            losses.append(loss["loss"] if isinstance(loss, dict) else loss)
+    np.testing.assert_allclose(losses, losses[0], rtol=1e-5)
