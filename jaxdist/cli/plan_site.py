@@ -105,7 +105,11 @@ def make_plan(
     if joint.sites > 1:
         round_bits = 8 * statistics.fmean(link_bytes)
         rates = site_rounds.compute_rates(
-            scaling.parameters, round_bits, schedule, sites=joint.sites
+            scaling.parameters,
+            round_bits,
+            schedule,
+            sites=joint.sites,
+            request_seconds=site_rounds.predict_transfer_seconds(0, network),
         )
 
     layout = lay_out(target, experiment.workers, chips=chips)
@@ -170,7 +174,7 @@ def show(plan: SitePlan, network: Network, *, title: str, steps: int) -> None:
     schedule = plan.schedule
     printing.row("parameters", f"{plan.parameters:,}")
     printing.row("link", f"{format_rate(8 * network.bytes_per_second)} ({network.source})")
-    printing.row("step", f"{_format_seconds(schedule.step_seconds)} (--step-seconds)")
+    printing.row("step", _format_seconds(schedule.step_seconds))
     printing.row(
         "message",
         f"{format_bytes(plan.message_bytes)} every {schedule.spacing:,.0f} steps, with a delay of "
@@ -195,7 +199,7 @@ def show(plan: SitePlan, network: Network, *, title: str, steps: int) -> None:
     if plan.rates is None:
         return
     if plan.rates.sites is not None:
-        printing.row(f"from {format_rate(plan.rates.sites)}", "the delay covers the messages")
+        printing.row(f"from {format_rate(plan.rates.sites)}", "the delay hides the exchange")
     printing.row(
         f"from {format_rate(plan.rates.int4)}", "data parallelism in four bits never waits"
     )

@@ -49,12 +49,12 @@ class Schedule(NamedTuple):
 class Rates(NamedTuple):
     """The rates of a link, in bits per second, at which the order of the ways to train changes.
 
-    They count only the bytes of messages. Data parallelism has a ring that overlaps perfectly with its step.
+    Data parallelism has a ring that overlaps perfectly with its step, and only its bytes count.
 
     Attributes:
       float32: from here on, data parallelism never waits.
       int4: the same with four-bit gradients.
-      sites: from here on, the sites never wait; None without a delay.
+      sites: from here on, the sites never wait; None if the delay is too short for any rate.
       single_site: below this, one site with all the data finishes before the sites.
     """
 
@@ -101,18 +101,28 @@ def count_ring_bits(parameters: float, bits: float, sites: int) -> float:
     return 2 * (sites - 1) / sites * parameters * bits
 
 
-def compute_rates(parameters: float, round_bits: float, schedule: Schedule, *, sites: int) -> Rates:
+def compute_rates(
+    parameters: float,
+    round_bits: float,
+    schedule: Schedule,
+    *,
+    sites: int,
+    request_seconds: float = 0.0,
+) -> Rates:
     """The rates for two or more sites, whose link carries `round_bits` in a round.
+
+    An exchange of the sites takes `request_seconds` besides.
 
     >>> [round(rate or 0) for rate in compute_rates(1000, 4000, Schedule(6, 5, 1.0), sites=4)]
     [48000, 6750, 800, 174]
     """
     # One site alone needs the steps of all. That is the time of a round with this exchange.
     longest_exchange = (sites - 1) * schedule.training_seconds + schedule.hidden_seconds
+    transfer_seconds = schedule.hidden_seconds - request_seconds
     return Rates(
         float32=count_ring_bits(parameters, FLOAT32_BITS, sites) / schedule.step_seconds,
         int4=count_ring_bits(parameters, INT4_BITS, sites) / schedule.step_seconds,
-        sites=round_bits / schedule.hidden_seconds if schedule.delay else None,
+        sites=round_bits / transfer_seconds if transfer_seconds > 0 else None,
         single_site=round_bits / longest_exchange,
     )
 

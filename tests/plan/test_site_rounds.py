@@ -138,3 +138,13 @@ def test_each_rate_is_where_two_ways_of_training_take_equally_long(sites):
         assert time_ring(0.99 * rate, bits) > time_sites(0.99 * rate)
     assert time_sites(0.99 * hidden) > time_sites(hidden) == pytest.approx(period * step)
     assert time_sites(single) == pytest.approx(sites * period * step)
+
+
+@pytest.mark.medium
+def test_the_sites_stop_waiting_at_the_rate_that_the_plan_names():
+    def plan(megabits, step_seconds=0.4):
+        return make_plan(WORKLOAD, "--delay 2", megabits=megabits, step_seconds=step_seconds)
+
+    megabits = plan(25).rates.sites / 1e6
+    assert plan(megabits).exchange_seconds == pytest.approx(2 * 0.4)
+    assert plan(25, step_seconds=0.1).rates.sites is None
