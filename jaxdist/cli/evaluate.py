@@ -100,8 +100,16 @@ def run(
         evaluations = _choose_evaluations(saved.experiment.task, file)
         evaluator = evaluator_of(saved.experiment, saved.trainer, evaluations)
         metrics = evaluator.measure(saved.state, [*evaluations])
+        if saved.has_other_base:
+            metrics = {name: x for name, x in metrics.items() if not name.endswith("_before")}
         if coordinator.is_first():
+            if saved.has_other_base:
+                print(
+                    "the weights of the base model have changed, so it has no figure before training"
+                )
             printing.row("step", f"{saved.step} of {saved.experiment.steps}")
+            if file is not None:
+                printing.row("file", terminal.printable(str(file)))
             printing.rows(metrics)
 
 

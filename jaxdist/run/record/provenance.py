@@ -43,6 +43,22 @@ def list_changes(then: Mapping[str, Any], now: Mapping[str, Any]) -> list[str]:
     return lines
 
 
+def has_other_weights(then: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+    """Whether a config has loaded other pretrained weights; both are the checksums of its files by name.
+
+    >>> old = {"./base/model.safetensors": "1", "./corpus.txt": "2"}
+    >>> has_other_weights(old, {"./moved/model.safetensors": "1"})
+    False
+    >>> has_other_weights(old, {"./base/model.safetensors": "3"})
+    True
+    """
+
+    def list_checksums(files: Mapping[str, Any]) -> set[str]:
+        return {str(x) for name, x in files.items() if name.endswith(".safetensors")}
+
+    return bool(list_checksums(then) - list_checksums(now))
+
+
 def _compare_modules(old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[str]:
     for name in sorted({*old, *new} - _find_moved_files(old, new)):
         kind = "file" if name.startswith("./") else "module"

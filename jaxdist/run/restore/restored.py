@@ -10,6 +10,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.run import experiment
 from jaxdist.run.config import config_file
 from jaxdist.run.experiment import Experiment, initializer
+from jaxdist.run.record import provenance
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import apply_late_evaluation
@@ -28,12 +29,14 @@ class RestoredRun(NamedTuple):
         model.
       state: the restored state.
       step: the step of the checkpoint.
+      has_other_base: whether the config now loads other weights than those with which the run has begun.
     """
 
     experiment: Experiment
     trainer: Trainer
     state: State
     step: int
+    has_other_base: bool
 
 
 def restore(folder: Path, *, config: str | None, step: int | None = None, log: Log) -> RestoredRun:
@@ -48,10 +51,10 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
     Raises:
       Refused: the checkpoint does not exist, or see `config_file.read_recorded`.
     """
-    as_configured = config_file.read_recorded(folder, config=config, log=log).experiment
+    recorded = config_file.read_recorded(folder, config=config, log=log)
     if not step_folders.steps(folder / saved_state.CHECKPOINTS):
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
-    fitted = experiment.fit_to_devices(as_configured)
+    fitted = experiment.fit_to_devices(recorded.experiment)
     trainer = experiment.trainer_of(fitted)
     like = trainer.abstract_state(initializer(fitted))
     restored = role_migration.read(folder, trainer, like, step=step)
@@ -60,7 +63,9 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
         log(line)
     if restored.extra.get(HAS_ALL_STEPS):
         trainer = experiment.include_open_round(trainer)
-    return RestoredRun(fitted, trainer, restored.state, restored.step)
+    old_files = StoredRun.read(folder).record.get("modules", {})
+    has_other_base = provenance.has_other_weights(old_files, recorded.modules)
+    return RestoredRun(fitted, trainer, restored.state, restored.step, has_other_base)
 
 
 def read_recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]:

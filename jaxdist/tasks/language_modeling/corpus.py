@@ -310,7 +310,7 @@ def check_has_window(windows: shards.Windows, *, held: int = 0) -> None:
     if windows.size - held < 1:
         raise Refused(
             f"{_name(windows)} has {windows.offsets[-1]:,} tokens, too few for context={windows.context}: "
-            f"expected at least {(1 + held) * windows.context + 1:,}; write a smaller context"
+            f"expected at least {(1 + held) * windows.context + 1:,}; use more text, or a smaller context"
         )
 
 

@@ -155,6 +155,12 @@ def test_a_run_and_the_command_give_the_perplexity_of_each_file_and_of_the_base_
         expected = compute_perplexity(params, "other.npy")
         assert float(printed[metric.replace("_", " ")]) == pytest.approx(expected, rel=1e-3)
 
+    jd.models.save_pretrained("tuned", MODEL, trained)
+    (tmp_path / "tuned/model.safetensors").replace("model/model.safetensors")
+    assert main(["eval", "run", "--file", "other.npy"]) == 0
+    figures = re.findall(r"file (perplexity(?: before)?) +([\d.]+)", capsys.readouterr().out)
+    assert figures == [("perplexity", printed["perplexity"])]
+
 
 @pytest.mark.parametrize("paragraphs", [False, True])
 def test_a_model_of_bytes_evaluates_any_text_that_fills_a_row(paragraphs, tmp_path):
@@ -176,3 +182,7 @@ def test_the_recipe_continues_all_weights_with_one_bit_messages():
     assert (outer.delay, experiment.task.frozen) == (14, ())
     assert "sign" in repr(experiment.joint.compressor)
     assert [*experiment.task.evaluations] == ["test", "test_own", "test_general"]
+    with pytest.raises(jd.Refused, match="too few layers; write --fragments 1"):
+        config_module.load(CONFIG).experiment(
+            recipe="continued", model="model", fragments=5, **options
+        )
