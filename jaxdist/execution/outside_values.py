@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import jax
 import numpy as np
+from jax.core import Tracer
 
 PURE_PACKAGES = {
     "jax",
@@ -100,7 +101,7 @@ def _list_parts(value: Any) -> list[Any] | None:
     """The values on which a value depends; None if they are unknown."""
     if isinstance(value, (*CONSTANTS, np.ufunc, jax.Array, jax.stages.Wrapped)):
         # JAX does not trace a jitted function again either.
-        return None if isinstance(value, jax.core.Tracer) else []
+        return None if isinstance(value, Tracer) else []
     if isinstance(value, np.ndarray):
         return [] if value.nbytes <= MOST_ARRAY_BYTES and not value.dtype.hasobject else None
     if isinstance(value, types.FunctionType):

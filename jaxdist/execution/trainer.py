@@ -148,10 +148,11 @@ class Trainer:
         Raises:
           Refused: `opt_state` does not fit the optimizer, or the algorithm has no inner optimizer.
         """
-        if is_function(params):
-            params = sharded_init.build_or_trace_params(params, self.spec.untrained, self.spec.axes)
+        model: Any = params
+        if is_function(model):
+            model = sharded_init.build_or_trace_params(model, self.spec.untrained, self.spec.axes)
         with without_collections(), flattening_once():
-            state = self._init_from_scratch(params, share_frozen=share_frozen)
+            state = self._init_from_scratch(model, share_frozen=share_frozen)
         if opt_state is None and step is None:
             return state
 

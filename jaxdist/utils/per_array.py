@@ -91,7 +91,7 @@ class Stacks:
     @property
     def positions(self) -> list[Any]:
         """The stacks of the positions of the arrays, as uint32."""
-        return [np.uint32(group if len(group) > 1 else group[0]) for group in self._groups]
+        return [np.array(group, np.uint32).squeeze() for group in self._groups]
 
     def stack(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
         """The stacks of these arrays, which have the positions of the grouped ones."""

@@ -70,7 +70,9 @@ def sketch_tree(tree: PyTree, *, tolerance: float = 1e-5) -> jax.Array:
     ]
     if not positions:
         return jnp.zeros(3, jnp.float32)
-    sketches = summarize_each(sketch_leaf, [leaves[i] for i in positions], [*np.uint32(positions)])
+    sketches = summarize_each(
+        sketch_leaf, [leaves[i] for i in positions], [*np.array(positions, np.uint32)]
+    )
     return sketches.sum(0).at[0].power(0.5)
 
 
