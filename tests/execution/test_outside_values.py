@@ -1,6 +1,8 @@
 """`trainer.evaluate` skips the trace of a metric only if nothing that the metric can read has changed."""
 
+import collections
 import dataclasses
+import enum
 import random
 import sys
 import time
@@ -81,9 +83,23 @@ class Options:
     unit = 1.0
 
 
+class Table(dict):
+    def __getattr__(self, name):
+        return self[name]
+
+
+class Mode(enum.Enum):
+    SOFT = 1
+
+    def read_temperature(self):
+        return TEMPERATURE
+
+
 def make_changes():
     options = Options({"train": [1.0]})
     namespace = types.SimpleNamespace(scale=1.0)
+
+    table = Table()
 
     def with_default(x, by=1.0):
         return by * x
@@ -97,6 +113,14 @@ def make_changes():
         "a default": (
             with_default,
             lambda patch: patch.setattr(with_default, "__defaults__", (2,)),
+        ),
+        "a function's attribute": (
+            with_default,
+            lambda patch: patch.setattr(with_default, "by", 2.0, raising=False),
+        ),
+        "a dict's attribute": (
+            lambda: table.by,
+            lambda _: vars(table).update(by=2.0),
         ),
         "an inner function": (
             lambda: [TEMPERATURE * i for i in (lambda: range(2))()],
@@ -121,9 +145,20 @@ def test_a_variable_of_nnx_is_not_taken_for_a_constant():
     assert before is None or list_outside_values([variable]).key != before.key
 
 
+def test_a_member_of_an_enum_is_not_taken_for_a_constant(monkeypatch):
+    before = list_outside_values([Mode.SOFT])
+    monkeypatch.setattr(sys.modules[__name__], "TEMPERATURE", 2.0)
+    assert before is None or list_outside_values([Mode.SOFT]).key != before.key
+
+
 GENERATOR = np.random.default_rng(0)
 FILE = Path("scale.txt")
 NUMBERS = iter(range(9))
+COUNTS = collections.defaultdict(lambda: TEMPERATURE)
+
+
+def read_scale(module):
+    return module.scale
 
 
 def import_inside():
@@ -143,6 +178,9 @@ def import_inside():
         lambda: np.load("scale.npy"),
         lambda: next(NUMBERS),
         lambda: vars(settings),
+        lambda: jnp.load("scale.npy"),
+        lambda: read_scale(settings),
+        lambda: COUNTS["a"],
         import_inside,
     ],
 )
