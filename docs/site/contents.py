@@ -52,6 +52,7 @@ HEADINGS = {
     "Sites": {
         "docs/sites/two_sites": "",
         "docs/sites/slow_links": "",
+        "docs/sites/continued_pretraining": "Continued pre-training",
         "docs/sites/site_in_your_loop": "An existing script as a site",
         "docs/sites/table_sites": "",
         "docs/sites/consortium": "",
