@@ -27,7 +27,8 @@ from jaxdist.communication.mixing.rounds import (
 from jaxdist.simulation import faults
 from jaxdist.topology import Round, Topology
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker import buckets, scope
+from jaxdist.worker import buckets, layout, scope
+from jaxdist.worker.flat import to_parts, unflatten
 
 # Takes the own and the received arrays, their factors, and the factors that the receivers give the own
 # arrays.
@@ -75,8 +76,8 @@ def mix(
       Every leaf once per permutation of the round, in its own dtype: at most `topology.degree + 1`
       permutations, including the identity, which costs nothing. With more than 128 different rounds every
       leaf is sent in one all-gather instead, because the program would need a branch for each round. That
-      is meant for simulations; on a real network use fewer rounds. Workers that share devices also use an
-      all-gather for a round of more than 16 permutations.
+      is meant for simulations; on a real network use fewer rounds. Workers that share devices also use
+      all-gathers for a round of more than 16 permutations.
 
     Raises:
       Refused: the topology has another size than the run, or the workers that never come back leave the
@@ -228,10 +229,7 @@ def _exchange(
     def exchange_by_product(graph: Round, buffers: list[jax.Array]) -> list[tuple[jax.Array, ...]]:
         live_links = remove_lost_links(links(graph, self_weights(graph)), masks, topology, keeps)
         factors = [live_links.self_weight, 1.0]
-        return [
-            combine([own, _sum_over_senders(rows, live_links)], factors, [])
-            for own, rows in zip(buffers, worker.all_gather(buffers), strict=True)
-        ]
+        return [combine([own, _sum_over_senders(own, live_links)], factors, []) for own in buffers]
 
     def exchange_by_permutes(graph: Round, buffers: list[jax.Array]) -> list[tuple[jax.Array, ...]]:
         if is_sum and _is_dense_simulation(graph):
@@ -256,20 +254,24 @@ def _exchange(
 
 
 def _is_dense_simulation(graph: Round) -> bool:
-    """Whether one copy of all models is far less than a copy of a device's models for each permutation."""
-    lanes = scope.current().lanes
-    count = len(graph.permutations.sources)
-    is_dense = count > MOST_SIMULATED_PERMUTATIONS and lanes * count > graph.size
-    # The order of a sum would depend on the layout.
-    return is_dense and lanes > 1 and not worker.is_reproducible()
+    """Whether a step is tuned, and a copy of a device's models for each permutation would be too much."""
+    current = scope.current()
+    is_dense = len(graph.permutations.sources) > MOST_SIMULATED_PERMUTATIONS
+    return is_dense and current.tuned and current.lanes > 1 and not layout.axes()
 
 
-def _sum_over_senders(rows: jax.Array, round_links: Links) -> jax.Array:
-    """The weighted sum of the rows `[workers, ...]` of those whom this worker listens to."""
-    wide = worker.accumulation_dtype(rows.dtype)
-    weights = jnp.stack([jnp.asarray(x, wide) for x in round_links.in_weights])
-    row = jnp.zeros(len(rows), wide).at[jnp.stack(round_links.senders)].add(weights)
-    return jnp.tensordot(row, rows.astype(wide), 1, precision="highest")
+def _sum_over_senders(x: jax.Array, round_links: Links) -> jax.Array:
+    """The weighted sum of this array of the workers that this one listens to, in at least float32."""
+    wide = worker.accumulation_dtype(x.dtype)
+    weights = jnp.stack([jnp.asarray(weight, wide) for weight in round_links.in_weights])
+    row = jnp.zeros(worker.count(), wide).at[jnp.stack(round_links.senders)].add(weights)
+
+    def sum_part(part: jax.Array) -> jax.Array:
+        return jnp.dot(row, worker.all_gather(part).astype(wide), precision="highest")
+
+    # One part of all workers takes no more memory than the whole arrays of a device's own.
+    parts = to_parts(x, worker.count() // scope.current().lanes)
+    return unflatten(lax.map(sum_part, parts), x.shape)
 
 
 def compute_flow(
