@@ -323,7 +323,7 @@ def test_the_host_waits_once_for_each_round_of_batches(monkeypatch):
     device_get = jax.device_get
     monkeypatch.setattr(jax, "device_get", lambda tree: reads.append(1) or device_get(tree))
     measure(Counter(96, 8).evaluation, trainer, state)
-    assert len(reads) == 1 + 96 // 8 // 4  # One read is for the consensus distance.
+    assert len(reads) == 96 // 8 // 4
 
 
 def test_batches_of_many_shapes_do_not_pile_up_on_the_host(monkeypatch):
