@@ -18,7 +18,7 @@ from jaxdist.storage import metric_records
 # Strings in the source that are spelled like environment variables.
 NOT_VARIABLES = re.compile(
     r"F8_\w+|\w+_EXCEEDED|\w+_EXHAUSTED|LC_MESSAGES|ONE_TO_ONE|CAUSAL_LM|MY_API_KEY|MAX_RETRIES"
-    r"|COLLECTIVE_PIPELINING_MODE_ON|LOAD_GLOBAL|LOAD_NAME|IMPORT_NAME"
+    r"|COLLECTIVE_PIPELINING_MODE_ON|LOAD_(GLOBAL|NAME|ATTR|METHOD)|IMPORT_NAME"
 )
 
 
