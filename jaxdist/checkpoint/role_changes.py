@@ -1,7 +1,7 @@
 """Matches the leaves of a stored state with those of a state in which some arrays have another role."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jaxdist.checkpoint.migrations import BEGIN_AT_ZERO, WRAPPED
@@ -100,11 +100,18 @@ def match_sources(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf |
 
 def match_without_momentum(stored: Sequence[Leaf], wanted: Sequence[Leaf]) -> list[Leaf] | None:
     """For each wanted leaf the stored one; None unless the states differ only in a stored outer momentum."""
-    kept = {x.name: x for x in stored if not ("outer" in x.field and "trace" in x.field)}
-    is_same = sorted(x[:3] for x in kept.values()) == sorted(x[:3] for x in wanted)
-    if len(kept) == len(stored) or not is_same:
+    others = {leaf.name: leaf for leaf in stored if not _is_outer_momentum(leaf)}
+    if len(others) == len(stored) or _list_types(others.values()) != _list_types(wanted):
         return None
-    return [kept[leaf.name] for leaf in wanted]
+    return [others[leaf.name] for leaf in wanted]
+
+
+def _is_outer_momentum(leaf: Leaf) -> bool:
+    return "outer" in leaf.field and "trace" in leaf.field
+
+
+def _list_types(leaves: Iterable[Leaf]) -> list[tuple[str, list[int], str]]:
+    return sorted((leaf.name, leaf.shape, leaf.dtype) for leaf in leaves)
 
 
 def _collect_fields(leaves: Sequence[Leaf], arrays: set[str]) -> set[tuple[Name, str | None]]:

@@ -18,8 +18,8 @@ MOST_STACKED = 64
 def trace_once_per_shape(function: Callable[..., Any], *, static: int = 0) -> Callable[..., Any]:
     """A function that JAX traces and lowers once for all arguments of equal types.
 
-    Make it anew for each loop, because it remembers what it has read from outside. Its first `static`
-    arguments are no arrays.
+    Make a new one for each loop, because it remembers what it has read from outside. Its first `static`
+    arguments are not arrays.
     """
     return jax.jit(lambda *args: function(*args), static_argnums=range(static))
 
