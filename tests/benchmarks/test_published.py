@@ -7,7 +7,16 @@ import numpy as np
 import pytest
 from jax import lax
 
-from benchmarks.published import flamby, nanogpt, niid_bench, relaysgd, spectral_gap, torch_defaults
+import jaxdist as jd
+from benchmarks.published import (
+    flamby,
+    handcrafted_dp,
+    nanogpt,
+    niid_bench,
+    relaysgd,
+    spectral_gap,
+    torch_defaults,
+)
 
 
 @pytest.mark.slow
@@ -70,8 +79,54 @@ def test_the_c_index_counts_only_pairs_whose_order_is_known():
     assert flamby.concordance(np.array([2.0, 1.0, 2.0, 3.0]), table) == 1.5 / 4
 
 
+@pytest.mark.medium
+def test_the_private_cnn_equals_one_of_convolutions_and_pooling_windows():
+    rng = np.random.RandomState(0)
+    params = [torch_defaults.layer(*sizes, rng) for sizes in handcrafted_dp.LAYERS]
+    images = rng.randint(256, size=(3, 28, 28)).astype(np.uint8)
+    assert sum(x.size for x in jax.tree.leaves(params)) == 26_010
+
+    x = images[..., None] / np.float32(255)
+    layout = ("NHWC", "HWIO", "NHWC")
+    for layer, size, padding in (params[0], 8, 2), (params[1], 4, 0):
+        kernel = layer["kernel"].reshape(size, size, x.shape[-1], -1)
+        pads = [(padding, padding)] * 2
+        x = lax.conv_general_dilated(x, kernel, (2, 2), pads, dimension_numbers=layout)
+        x = np.tanh(np.asarray(x) + layer["bias"])
+        x = np.lib.stride_tricks.sliding_window_view(x, (2, 2), axis=(1, 2)).max((-2, -1))
+    x = np.tanh(x.reshape(3, -1) @ params[2]["kernel"] + params[2]["bias"])
+    expected = x @ params[3]["kernel"] + params[3]["bias"]
+
+    ours = jax.jit(handcrafted_dp.compute_logits)(params, images)
+    np.testing.assert_allclose(ours, expected, atol=1e-5)
+
+
+@pytest.mark.medium
+def test_the_published_noise_spends_the_published_epsilon_and_less_by_our_accountant():
+    rate = 2048 / 60_000
+    assert handcrafted_dp.compute_renyi_epsilon(rate, 1160) == pytest.approx(3, abs=0.01)
+    assert handcrafted_dp.compute_our_epsilon(rate, 1160) == pytest.approx(2.38, abs=0.01)
+
+
+@pytest.mark.slow
+def test_a_run_with_our_epsilon_gets_the_published_noise(tmp_path, monkeypatch, standard_promotion):
+    monkeypatch.setattr(handcrafted_dp, "BATCH_SIZE", 32)
+    images = np.random.RandomState(0).randint(256, size=(128, 28, 28)).astype(np.uint8)
+    examples = {"image": images, "label": np.arange(128, dtype=np.int32) % 10}
+    train, test = ({name: x[start::2] for name, x in examples.items()} for start in (0, 1))
+    epsilon = handcrafted_dp.compute_our_epsilon(0.5, 4)
+    experiment = handcrafted_dp.make_experiment(train, test, epsilon=epsilon, steps=4, seed=0)
+
+    messages = []
+    last = jd.train(experiment, tmp_path, log=messages.append).last
+    assert "sampling rate 0.5, noise multiplier 2.15" in " ".join(messages)
+    assert last["epsilon"] == pytest.approx(epsilon, rel=0.01)
+    assert "test/accuracy" in last
+
+
 @pytest.mark.parametrize(
-    ("script", "arguments"), [(flamby, ["heart"]), (flamby, ["tcga"]), (nanogpt, [])]
+    ("script", "arguments"),
+    [(flamby, ["heart"]), (flamby, ["tcga"]), (nanogpt, []), (handcrafted_dp, ["same_noise"])],
 )
 def test_a_folder_without_the_data_is_rejected(script, arguments, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["script", *arguments, str(tmp_path)])
