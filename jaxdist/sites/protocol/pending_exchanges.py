@@ -17,7 +17,7 @@ from jaxdist.type_aliases import Log
 TOLERATED_WAITING = (
     0.05  # A site that waits for more than this fraction of its time says what would help.
 )
-DELAY_MARGIN = 1.1  # The suggested delay is this much longer than the measured one.
+DELAY_MARGIN = 1.1  # A suggested delay or step is this much longer than the measured need.
 # The restart of another site slows one period, and its compiling the next.
 MEASURED_PERIODS = 3
 AWAIT_SECONDS = 1.0  # A site that waits for an exchange looks for a request to stop this often.
@@ -190,7 +190,7 @@ class PendingExchanges:
         return statistics.median_low(self._step_seconds) if self._step_seconds else 0.0
 
     def _advise(self) -> None:
-        """Says once which delay would be enough, if the site has waited in three periods in a row."""
+        """Says once what would hide the exchange, if the site has waited in three periods in a row."""
         if self._has_advised or len(self._finished) != self._finished.maxlen:
             return
         period = self._config.period
@@ -210,11 +210,14 @@ class PendingExchanges:
         longest_steps = _summarize_best_period(max, durations) / step_seconds
 
         self._has_advised = True
-        fix = suggest_delay(self._config, busy_steps, longest_steps)
+        step_factor = _compute_step_factor(self._config, busy_steps, longest_steps)
+        longer_delay = suggest_delay(self._config, busy_steps, longest_steps)
         self._log(
             f"this site waits for {waiting_share:.0%} of its time in its recent rounds, because an exchange "
-            f"takes as long as {longest_steps:.1f} of its steps: {fix}, unless another site takes slower "
-            "steps"
+            f"takes as long as {longest_steps:.1f} of its steps. Unless another site takes slower steps, "
+            f"raise the batch of all sites until a step takes {step_factor:,} times as long, so that the "
+            f"delay hides the exchange. With the present batch, {longer_delay}. If the loss matters more "
+            "than the time, lower the delay instead, and let the sites wait."
         )
 
 
@@ -225,6 +228,12 @@ def _summarize_best_period(
     rounds = len(seconds) // MEASURED_PERIODS
     periods = [seconds[start : start + rounds] for start in range(0, len(seconds), rounds)]
     return min(map(summarize, periods))
+
+
+def _compute_step_factor(config: ProtocolConfig, busy_steps: float, longest_steps: float) -> float:
+    """How many times as long a step must take for the present delay and period to hide these exchanges."""
+    factor = max(longest_steps / config.delay, busy_steps / config.period, 1.0)
+    return math.ceil(10 * DELAY_MARGIN * factor) / 10
 
 
 def suggest_delay(config: ProtocolConfig, busy_steps: float, longest_steps: float) -> str:

@@ -227,6 +227,27 @@ def test_a_site_that_waits_names_a_delay_with_which_it_does_not():
     assert not [line for line in lines(world, 0) if "delay" in line]
 
 
+@pytest.mark.parametrize(("period", "fragments", "delay"), [(4, 2, 2), (2, 1, 1), (2, 3, 5)])
+def test_a_site_that_waits_names_a_longer_step_with_which_it_does_not(period, fragments, delay):
+    def run(step_seconds):
+        config = ProtocolConfig(
+            0, 2, period, 96, pauses=(0.1, 0.5), fragments=fragments, delay=delay
+        )
+        world = World(config, kind=OnSlowLink)
+        for site in world.sites:
+            site.step_seconds = step_seconds
+            site.start()
+        return world.run()
+
+    (advice,) = [line for line in lines(run(0.5), 0) if "this site waits" in line]
+    (factor,) = re.findall(
+        r"raise the batch of all sites until a step takes ([\d.]+) times", advice
+    )
+    assert "If the loss matters more than the time, lower the delay" in advice
+    assert longest_pause(run(0.5 * float(factor)).sites[0]) < 0.1
+    assert longest_pause(run(0.5 * float(factor) / 1.5).sites[0]) > 0.1
+
+
 def test_a_link_that_cannot_keep_up_gets_a_period_that_fits_the_steps():
     def run(period, delay):
         config = ProtocolConfig(0, 2, period, 90, pauses=(0.1, 0.5), delay=delay)
