@@ -1,4 +1,4 @@
-"""Computes on which links the sites finish before their alternatives. Nothing here is measured.
+"""Computes on which links the sites and data parallelism never wait. Nothing here is measured.
 
     python -m benchmarks link_rates    # the model of four_sites
     python -m benchmarks link_rates --parameters 135e6 --step-seconds 2 --sites 8
@@ -21,7 +21,6 @@ ROWS = (
     "A: from this rate on, float32 gradients never wait",
     "B: from this rate on, four-bit gradients never wait",
     "C: from this rate on, the sites never wait",
-    "D: below this rate, one site with all the data finishes first",
 )
 
 
@@ -57,7 +56,8 @@ def format_rates(
         schedule = site_rounds.Schedule(recipe["period"], recipe["delay"], step_seconds)
         round_bits = site_rounds.count_transfers(sites) * parameters * site_rounds.SIGN_BITS
         rates = site_rounds.compute_rates(parameters, round_bits, schedule, sites=sites)
-        return [site_rounds.format_rate(rate) for rate in rates if rate is not None]
+        shown = rates.float32, rates.int4, rates.sites
+        return [site_rounds.format_rate(rate) for rate in shown if rate is not None]
 
     given = format_column(parameters, step_seconds)
     large = format_column(1e9, compute_h100_step_seconds(1e9))
