@@ -95,14 +95,18 @@ def test_the_files_and_metrics_that_the_source_lists_are_described():
 def test_every_config_and_every_algorithm_is_listed(pages):
     for path in (ROOT / "configs").rglob("*.py"):
         assert f"(../../{path.relative_to(ROOT).as_posix()})" in pages["configs.md"]
-    _, papers = pages["algorithms.md"].split("## Papers")
-    assert all(f"[`jd.{name}`]" in papers for name in CATALOGUE)
+    assert all(f"[`jd.{name}`]" in pages["algorithms.md"] for name in CATALOGUE)
+
+
+def test_every_algorithm_cites_a_paper():
+    assert not [name for name in CATALOGUE if not docstrings.references(getattr(jd, name).__doc__)]
 
 
 def test_a_paper_is_listed_once(pages):
     _, papers = pages["algorithms.md"].split("## Papers")
     numbers = re.findall(r"\[arXiv:([\d.]+)\]", papers)
-    assert "2106.09685" in numbers, "LoRA is cited in the docstring of its file"
+    assert "1706.03762" in numbers, "the transformer is cited in the docstring of its file"
+    assert "1706.02677" not in numbers, "the entry of all_reduce cites it"
     assert sorted(numbers) == sorted({*numbers})
 
 

@@ -95,28 +95,45 @@ The comparison has these limits:
   memory use, directed links, or tolerance of clients that drop out."""
 
 
-def _citations() -> Iterator[tuple[str, str]]:
-    """Each citation in a public docstring, with a link to what cites it."""
+def _list_members() -> Iterator[tuple[str, Any, str, Any]]:
+    """Each public name with its value, after the path of its module and that module."""
     for path, module in api.public_modules("jd", jd):
-        uncited: dict[Any, list[str]] = {}
         for name, value in api.members(module).items():
-            link, papers = api.link(f"{path}.{name}"), references(value.__doc__)
-            yield from ((paper, link) for paper in papers)
-            if not papers and module is not jd:
-                uncited.setdefault(inspect.getmodule(value), []).append(link)
-        # The docstring of a file does not say which of its functions a paper belongs to.
-        for source, links in uncited.items():
-            link = links[0] if len(links) == 1 else f"[`{path}`]({api.page_of(path)})"
-            for paragraph in inspect.cleandoc(source.__doc__).split("\n\n")[1:]:
-                yield from ((x, link) for x in publications(paragraph) if CITATION.match(x))
+            yield path, module, name, value
+
+
+def _list_citations_of_files() -> Iterator[tuple[str, str]]:
+    """Each citation in the docstring of a file whose public names cite nothing, with a link to these."""
+    uncited: dict[tuple[str, Any], list[str]] = {}
+    for path, module, name, value in _list_members():
+        if module is not jd and not references(value.__doc__):
+            link = api.link(f"{path}.{name}")
+            uncited.setdefault((path, inspect.getmodule(value)), []).append(link)
+
+    # The docstring of a file does not say which of its functions a paper belongs to.
+    for (path, source), links in uncited.items():
+        link = links[0] if len(links) == 1 else f"[`{path}`]({api.page_of(path)})"
+        for paragraph in inspect.cleandoc(source.__doc__).split("\n\n")[1:]:
+            yield from ((x, link) for x in publications(paragraph) if CITATION.match(x))
+
+
+def _identify_paper(paper: str) -> str:
+    number = re.search(r"arXiv:[\d.]*\d", paper)
+    return number[0] if number else re.sub(r" \(.*", "", paper).rstrip(".")
 
 
 def _papers() -> str:
+    in_the_api = {
+        _identify_paper(paper)
+        for *_, value in _list_members()
+        for paper in references(value.__doc__)
+    }
     texts: dict[str, str] = {}
     cited: dict[str, dict[str, None]] = {}
-    for paper, link in _citations():
-        number = re.search(r"arXiv:[\d.]*\d", paper)
-        key = number[0] if number else re.sub(r" \(.*", "", paper).rstrip(".")
+    for paper, link in _list_citations_of_files():
+        key = _identify_paper(paper)
+        if key in in_the_api:
+            continue
         # Of several citations of a paper, that without a remark and with the whole title is shown.
         texts[key] = max(texts.get(key, paper), paper, key=lambda x: ("(" not in x, len(x)))
         cited.setdefault(key, {})[link] = None
@@ -125,5 +142,6 @@ def _papers() -> str:
     return f"""## Papers
 
 Please cite the papers of the algorithms, compressors, topologies and models that you use.
+Their entries in [the API reference](api.md) end with their papers, except for these:
 
 {papers}"""

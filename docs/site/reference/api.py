@@ -106,11 +106,7 @@ def index(modules: dict[str, ModuleType]) -> str:
         for name, family in FAMILIES.items()
     ]
     rows = [
-        [
-            f"[`{path}`]({page_of(path)})",
-            prose(summary(module.__doc__)),
-            ", ".join(f"`{name}`" for name in members(module)),
-        ]
+        [f"[`{path}`]({page_of(path)})", prose(summary(module.__doc__))]
         for path, module in modules.items()
         if module is not jd
     ]
@@ -131,7 +127,7 @@ The {len(essentials)} names that most programs need come first. Start with {link
 
 ## Modules
 
-{table(["module", "purpose", "contents"], rows)}
+{table(["module", "purpose"], rows)}
 
 ## Other names on `jd`
 

@@ -30,7 +30,7 @@ def page() -> str:
 
 Run `jaxdist COMMAND` or `python -m jaxdist COMMAND`. `jaxdist COMMAND --help` shows the same options as this
 page, and `jaxdist --version` shows the version. Commands that take a config also accept
-[the options of that config](configs.md). See also the [exit codes](exit_codes.md) and the
+the options of [that config](configs.md). See also the [exit codes](exit_codes.md) and the
 [environment variables](environment.md).
 
 {table(["command", "purpose"], rows)}"""

@@ -1,10 +1,7 @@
-"""The page of configs: the first sentence and the options of each."""
+"""The page of configs: the first sentence of each."""
 
 import ast
-import inspect
-import runpy
 from pathlib import Path
-from typing import Literal, get_args, get_origin
 
 import signatures
 from docstrings import prose, summary, table
@@ -12,7 +9,7 @@ from docstrings import prose, summary, table
 
 def page(folder: Path) -> str:
     """The text of configs.md, for the configs in a folder."""
-    configs = [[_link(x, folder), _summary(x), options(x)] for x in sorted(folder.glob("*.py"))]
+    configs = [[_link(x, folder), _summary(x)] for x in sorted(folder.glob("*.py"))]
     studies = [[_link(x, folder), _summary(x)] for x in sorted(folder.glob("studies/*.py"))]
     return f"""# Configs
 
@@ -22,10 +19,10 @@ A config is a Python file with a function `experiment`, whose keyword arguments 
 jaxdist train configs/digits_gossip.py --steps 800 --learning-rate 0.05
 ```
 
-The table shows each option with its default, if it has one. The docstring of a config explains its data and
-its options, and [configs/README.md](../../configs/README.md) has the measured results.
+`jaxdist train CONFIG --help` lists its options with their defaults, and its docstring explains its data.
+[configs/README.md](../../configs/README.md) says where to start, and has tuned options and results.
 
-{table(["config", "what it trains", "options"], configs)}
+{table(["config", "what it trains"], configs)}
 
 ## Studies
 
@@ -33,30 +30,6 @@ A study is a script that compares several runs. Run it with `python configs/stud
 
 {table(["study", "what it measures"], studies)}
 """
-
-
-def options(path: Path) -> str:
-    """The options of a config with their defaults and choices."""
-    function = runpy.run_path(str(path))["experiment"]
-    parameters = inspect.signature(function, eval_str=True).parameters
-    return ", ".join(_format_option(name, x) for name, x in parameters.items())
-
-
-def _format_option(name: str, parameter: inspect.Parameter) -> str:
-    flag = name.replace("_", "-")
-    if parameter.annotation is bool:
-        return f"`--no-{flag}`" if parameter.default else f"`--{flag}`"
-
-    values = parameter.default if isinstance(parameter.default, tuple) else [parameter.default]
-    defaults = [str(value) for value in values if value not in (None, "")]
-    usage = f"`--{' '.join([flag, *defaults])}`"
-
-    types = [parameter.annotation, *get_args(parameter.annotation)]
-    choices = [str(choice) for x in types if get_origin(x) is Literal for choice in get_args(x)]
-    others = ", ".join(choice for choice in choices if choice not in defaults)
-    if not others:
-        return usage
-    return f"{usage} (or {others})" if defaults else f"{usage} ({others})"
 
 
 def _link(path: Path, folder: Path) -> str:
