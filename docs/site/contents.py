@@ -90,7 +90,7 @@ HEADINGS = {
         "docs/evidence/studies": "Studies",
         "docs/evidence/published": "",
         "docs/evidence/predictions": "Accuracy of predictions",
-        "configs/README": "Results of the configs",
+        "configs/README": "Configs and their results",
     },
     "Project": {
         "docs/project/engine": "",

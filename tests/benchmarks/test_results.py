@@ -2,7 +2,6 @@
 
 import doctest
 import json
-import re
 
 import pytest
 from runs import CONFIGS
@@ -21,15 +20,10 @@ def test_every_config_without_a_download_belongs_to_an_application_area():
     assert names - {"mnist", "image", "table"} == {*results.FIELDS}
 
 
-def rows_of(field):
-    """The names of a field's rows on the page."""
-    section = results.PAGE.read_text("utf-8").split(f"## {results.FIELDS[field]}\n")[1]
-    return re.findall(r"^\| \[(.*?)\]", section.split("\n## ")[0], flags=re.MULTILINE)
-
-
 def test_the_algorithms_of_a_comparison_have_equally_many_settings():
-    for field in results.FIELDS:
-        sizes = {len(tuning.settings(x)) if x in tuning.GRIDS else 0 for x in rows_of(field)}
+    for field in {name.split()[0] for name in tuning.GRIDS}:
+        algorithms = results.methods_of(CONFIGS / f"{field}.py")
+        sizes = {len(tuning.settings(f"{field} --algorithm {x}")) for x in algorithms}
         assert len(sizes) == 1, field
 
 
