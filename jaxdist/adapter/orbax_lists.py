@@ -5,8 +5,6 @@ as a list or as a dict, and fails for both kinds of keys. The patches make a dic
 nothing for any other.
 """
 
-import atexit
-import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Sequence
@@ -37,12 +35,12 @@ def _patch_orbax() -> None:
     if trees is None:
         return
 
-    stack = contextlib.ExitStack()
-    stack.enter_context(patches.replaced(trees.utils, "from_flattened_with_keypath", _build_tree))
-    stack.enter_context(patches.replaced(trees.metadata, "as_nested_tree", _with_named_positions))
-    # A program without these patches can then read the checkpoint too.
-    stack.enter_context(patches.replaced(trees.metadata, "to_json", _with_named_positions))
-    atexit.register(stack.close)
+    patches.keep_until_exit(
+        patches.replaced(trees.utils, "from_flattened_with_keypath", _build_tree),
+        patches.replaced(trees.metadata, "as_nested_tree", _with_named_positions),
+        # A program without these patches can then read the checkpoint too.
+        patches.replaced(trees.metadata, "to_json", _with_named_positions),
+    )
 
 
 @patches.wrapper

@@ -5,8 +5,6 @@ one of them can then run at the same time as one outside, and the process crashe
 SGD is such a program. This happens with JAX 0.10.2, and was not seen with 0.12.1.
 """
 
-import atexit
-import contextlib
 import functools
 import re
 from collections.abc import Callable
@@ -30,12 +28,9 @@ def guard_compilation_cache(platform: str) -> None:
         return
 
     consequence = "On several CPU devices, set JAX_ENABLE_COMPILATION_CACHE=0, or a step may crash."
-    patch = patches.replaced(
-        compat.compiler(), "_cache_read", _read_if_safe, consequence=consequence
+    patches.keep_until_exit(
+        patches.replaced(compat.compiler(), "_cache_read", _read_if_safe, consequence=consequence)
     )
-    stack = contextlib.ExitStack()
-    stack.enter_context(patch)
-    atexit.register(stack.close)
 
 
 @patches.wrapper

@@ -246,6 +246,18 @@ def mesh_readers() -> Any:
 
 
 @_optional(
+    "jax._src.interpreters.mlir.lower_with_sharding_in_types",
+    consequence="A step with workers on a mesh with further axes takes longer to compile.",
+)
+def lowering() -> Any:
+    """The module of JAX that gives each lowered operation the sharding of its type."""
+    from jax._src.interpreters import mlir
+
+    inspect.signature(mlir.lower_with_sharding_in_types).bind("context", "operation", "type")
+    return mlir
+
+
+@_optional(
     "jax._src.mesh.thread_resources",
     consequence="jd.execute does not see the mesh of `with mesh:`; pass it as mesh=.",
 )

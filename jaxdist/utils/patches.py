@@ -4,6 +4,7 @@ Blocks may overlap in any order and in any threads. When the last one ends, the 
 docs/reference/upgrading_jax.md lists what is patched.
 """
 
+import atexit
 import contextlib
 import functools
 import threading
@@ -50,6 +51,14 @@ def replaced(
         with _LOCK:
             changes.remove(change)
             _install(owner, name)
+
+
+def keep_until_exit(*replacements: contextlib.AbstractContextManager[None]) -> None:
+    """Enters some blocks of `replaced`, which end with the process."""
+    stack = contextlib.ExitStack()
+    for replacement in replacements:
+        stack.enter_context(replacement)
+    atexit.register(stack.close)
 
 
 def _install(owner: Any, name: str) -> None:

@@ -36,6 +36,7 @@ PRIVATE = {
     "muon": ("optax.contrib", "_muon"),
     "cudnn_attention": ("jax._src.cudnn", "fused_attention_stablehlo"),
     "mesh_readers": ("jax._src", "shard_map"),
+    "lowering": ("jax._src.interpreters.mlir", "lower_with_sharding_in_types"),
     "thread_resources": ("jax._src.mesh", "thread_resources"),
     "nnx_variable_slots": ("flax.nnx:Variable", "_raw_value"),
     "register_before_threads_end": ("threading", "_register_atexit"),
