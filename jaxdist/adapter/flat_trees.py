@@ -53,6 +53,11 @@ def flatten_if_nnx(tree: PyTree) -> PyTree:
     return _make_flat_tree(leaves, treedef)
 
 
+def unflatten_if_flat(tree: PyTree) -> PyTree:
+    """The opposite of `flatten_if_nnx`."""
+    return tree.unflatten() if isinstance(tree, FlatTree) else tree
+
+
 def is_nnx_type(node_type: type) -> bool:
     """Whether this is the type of an NNX module or variable."""
     nnx = sys.modules["flax.nnx"]

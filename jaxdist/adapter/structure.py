@@ -21,7 +21,7 @@ from jaxdist.adapter.leaves import (
     is_static,
     list_leaves,
 )
-from jaxdist.jaxprs.tracing import is_tracing
+from jaxdist.jaxprs.tracing import identify_trace
 
 _NNX_STATE_TYPES = ("BatchStat", "Cache", "Intermediate")
 
@@ -156,14 +156,15 @@ class Flat(NamedTuple):
     leaves: list[Leaf]
 
 
-# Each model is kept with its result, so that no other gets its id.
-_flattened = contextvars.ContextVar[dict[int, tuple[Any, Flat]]]("flattened")
+# The trace in which a block of `flattening_once` runs, and its results. Each model is kept with its result,
+# so that no other gets its id.
+_flattened = contextvars.ContextVar[tuple[Any, dict[int, tuple[Any, Flat]]]]("flattened")
 
 
 @contextlib.contextmanager
 def flattening_once() -> Iterator[None]:
     """Lets `flatten` reuse its results in a block that changes no model; a deep NNX model takes 0.1 s."""
-    token = _flattened.set({})
+    token = _flattened.set((identify_trace(), {}))
     try:
         yield
     finally:
@@ -179,7 +180,9 @@ def flatten(model: Any) -> Flat:
     >>> flat.structure.merge([3.0])["layers"]
     [3.0]
     """
-    flattened = {} if is_tracing() else _flattened.get({})  # A tracer must not outlive its trace.
+    trace, flattened = _flattened.get((None, {}))
+    if trace != identify_trace():  # A tracer must not outlive its trace.
+        return _flatten(model)
     if id(model) not in flattened:
         flattened[id(model)] = model, _flatten(model)
     _, flat = flattened[id(model)]

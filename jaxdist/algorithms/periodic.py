@@ -6,6 +6,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
+from jaxdist.adapter.flat_trees import flatten_if_nnx, unflatten_if_flat
 from jaxdist.type_aliases import PyTree
 
 
@@ -37,7 +38,7 @@ def when(due: jax.Array, step: Callable[[PyTree], PyTree], operands: PyTree) -> 
 
     def run_once(carry: tuple[jax.Array, PyTree]) -> tuple[jax.Array, PyTree]:
         _, operands = carry
-        return jnp.bool_(False), step(operands)
+        return jnp.bool_(False), flatten_if_nnx(step(unflatten_if_flat(operands)))
 
-    _, result = lax.while_loop(is_due, run_once, (due, operands))
-    return result
+    _, result = lax.while_loop(is_due, run_once, (due, flatten_if_nnx(operands)))
+    return unflatten_if_flat(result)

@@ -12,7 +12,7 @@ from typing import Any
 
 from jax.core import Tracer
 
-from jaxdist.adapter.flat_trees import FlatTree, SharedTreeDef, flatten_if_nnx
+from jaxdist.adapter.flat_trees import FlatTree, SharedTreeDef, flatten_if_nnx, unflatten_if_flat
 from jaxdist.adapter.reusable_trees import ReusableTree, make_reusable
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import SharedEntries
@@ -118,10 +118,13 @@ def _flatten_parts(state: State, objects: dict[str, ReusableTree]) -> dict[str, 
 
 def unflatten(state: State) -> State:
     """The real state for a flat one, with new objects. A real state is returned unchanged."""
-    parts = _list_parts(state)
-    for name, part in parts.items():
-        if isinstance(part, FlatTree):
-            parts[name] = part.unflatten()
+    parts = {name: unflatten_if_flat(part) for name, part in _list_parts(state).items()}
+    return _with_parts(state, parts)
+
+
+def flatten(state: State) -> State:
+    """The flat form of any state, or of its shapes."""
+    parts = {name: flatten_if_nnx(part) for name, part in _list_parts(state).items()}
     return _with_parts(state, parts)
 
 
@@ -136,8 +139,7 @@ def accept_flat_state(
             return step(shardings, state, batch)
 
         new_state, metrics = step(shardings, unflatten(state), batch)
-        parts = {name: flatten_if_nnx(part) for name, part in _list_parts(new_state).items()}
-        return _with_parts(new_state, parts), metrics
+        return flatten(new_state), metrics
 
     return flat_step
 

@@ -10,6 +10,7 @@ from jax.sharding import PartitionSpec
 
 from jaxdist import worker
 from jaxdist.adapter.split_model import split
+from jaxdist.adapter.structure import flattening_once
 from jaxdist.algorithms.base import UPDATE, MeanUpdate, State
 from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.algorithms.features.loss_scale import get_dtypes
@@ -65,9 +66,10 @@ Stepped = tuple[State, tuple[StepOutputs, dict[str, Any]]]
 
 def initial_state(spec: StateSpec, params: Params) -> State:
     """The initial state of one worker."""
-    params = split(params, spec.untrained)
-    masters = master_weights.make_masters(spec.execution, params)
-    state = master_weights.note_dtypes(spec.algorithm.init(masters), params, masters)
+    with flattening_once():
+        params = split(params, spec.untrained)
+        masters = master_weights.make_masters(spec.execution, params)
+        state = master_weights.note_dtypes(spec.algorithm.init(masters), params, masters)
     state = loss_scaling.add_scale(state, spec.initial_scale)
     return State(state.step, state.shared, worker.vary(state.local))
 

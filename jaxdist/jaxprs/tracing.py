@@ -4,6 +4,11 @@ from jax.core import eval_context
 from jax.extend.core import get_opaque_trace_state
 
 
+def identify_trace() -> object:
+    """A value that is equal for all code under the same transformation."""
+    return get_opaque_trace_state()
+
+
 def is_tracing() -> bool:
     """Whether the caller runs under a transformation, such as `jax.jit`, `lax.scan` or `jax.eval_shape`.
 

@@ -59,7 +59,7 @@ class Scope(NamedTuple):
       forbidden: the error that a collective raises here; empty if they are allowed.
       layouts: the shape of each parameter, and how it is split over the devices of a worker.
       sums_by_layer: whether the gradients of a scan over layers are summed inside the backward pass.
-      tuned: whether a step may take a faster form, which a run's fingerprint must not see.
+      tuned: whether a program may take a faster form, which a fingerprint or an export must not see.
     """
 
     me: jax.Array | None = None

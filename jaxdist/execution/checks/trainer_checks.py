@@ -1,8 +1,8 @@
 """The checks of a trainer's arguments, most of which trace a function and therefore run only once."""
 
 import warnings
-from functools import cache, partial
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -19,6 +19,7 @@ from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.model_calls import loss_arguments
 from jaxdist.execution.loss_probe import Sample, probe_workers
+from jaxdist.execution.sharding import offloading
 from jaxdist.execution.sharding.annotations import Annotations
 from jaxdist.execution.sharding.multiplied_state import (
     describe_multiplied_state,
@@ -29,9 +30,12 @@ from jaxdist.execution.sharding.placement import (
     spans_all_processes,
     tree_signature,
 )
+from jaxdist.execution.step import evaluation_point
 from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
-from jaxdist.execution.whole_batch.planning import trace_split
+from jaxdist.execution.whole_batch.plan import Split
+from jaxdist.execution.whole_batch.planning import find_split
 from jaxdist.jaxprs.tracing import is_tracing
+from jaxdist.jaxprs.traversal import trace_flat
 from jaxdist.processes import equal_values
 from jaxdist.type_aliases import Params, PyTree
 
@@ -40,6 +44,13 @@ Signature = tuple[Any, ...]
 
 # More shapes of batches than this are hardly buckets of lengths.
 MOST_BUCKETS = 16
+
+
+class _Worker(NamedTuple):
+    """The shapes of one worker's model, and how the step splits its batch."""
+
+    params: Params
+    split: Split
 
 
 class TrainerChecks:
@@ -51,7 +62,7 @@ class TrainerChecks:
         self._programs = programs
         self._checked_params: set[Signature] = set()
         self._checked_batches: set[Signature] = set()
-        self._param_shapes: dict[Signature, Params] = {}  # by the signature of a state
+        self._workers: dict[Signature, _Worker] = {}  # by the signature of a state
         self._shown_warnings: set[str] = set()
         # The findings of the one measurement that a trainer makes.
         self._measured: list[detectors.Finding] | None = None
@@ -140,7 +151,7 @@ class TrainerChecks:
 
     def check_loss(self, state: State, batch: PyTree, *, leading: int) -> None:
         """Traces the loss of one worker, and rejects one that is invalid or would train wrongly."""
-        params = self._find_param_shapes(state)
+        params = self._describe_worker(state).params
         rows = worker_traces.without_axes(batch, leading + 1)
         reserved = self._reserved_metric_names(state)
         worker_traces.check(
@@ -177,17 +188,24 @@ class TrainerChecks:
             else:
                 self.warn_once(finding.warning)
 
-    def _find_param_shapes(self, state: State) -> Params:
+    def _describe_worker(self, state: State) -> _Worker:
         signature = tree_signature(state)
-        if signature not in self._param_shapes:
-            models = jax.eval_shape(self._programs.evaluated_at, state)
-            self._param_shapes[signature] = worker_traces.without_axes(models, 1)
-        return self._param_shapes[signature]
+
+        def describe(state: State) -> jax.Array:
+            state = offloading.fetch(state)
+            model = evaluation_point(self._spec, state)
+            shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), model)
+            self._workers[signature] = _Worker(shapes, find_split(self._spec, state))
+            return state.step
+
+        if signature not in self._workers:
+            over_workers = program.make_worker_map(self._spec, self._mesh)
+            trace_flat(over_workers(describe, (program.STATE_AXES,), None), state)
+        return self._workers[signature]
 
     def _trace_step(self, state: State, rows: PyTree) -> detectors.TracedStep:
-        params = self._find_param_shapes(state)
+        params, split = self._describe_worker(state)
         weights, inputs = loss_arguments(params, microbatch_shapes(self._spec, rows))
-        over_workers = program.make_worker_map(self._spec, self._mesh)
         return detectors.TracedStep(
             spec=self._spec,
             trace=worker_traces.loss_trace(self._spec, self._mesh, params, rows),
@@ -197,7 +215,7 @@ class TrainerChecks:
             try_trace=lambda spec, batch: worker_traces.try_trace(spec, self._mesh, params, batch),
             arguments=worker_traces.make_arguments(self._spec, params, rows),
             enter_mesh=partial(self._spec.axes.enter_mesh, self._mesh),
-            find_split=cache(lambda: trace_split(self._spec, over_workers, state)),
+            split=split,
         )
 
 

@@ -31,7 +31,7 @@ class TracedStep(NamedTuple):
       try_trace: `try_trace(spec, batch)` traces the loss for other options or shapes; None if that fails.
       arguments: the shapes of the weights and the inputs of one worker, with all of its examples.
       enter_mesh: returns the context in which the functions of a worker are traced.
-      find_split: returns how the step splits its batch.
+      split: how the step splits its batch.
       is_first_step: whether the step is about to run, so that no later check can measure more.
       probe: measures on the first batch; None if there are only shapes.
       is_compared: whether a run asks what another `accumulate` would change.
@@ -45,7 +45,7 @@ class TracedStep(NamedTuple):
     try_trace: Callable[[StepSpec, PyTree], LossTrace | None]
     arguments: tuple[Weights, Inputs]
     enter_mesh: Callable[[], AbstractContextManager[None]]
-    find_split: Callable[[], Split]
+    split: Split
     is_first_step: bool = False
     probe: Probe | None = None
     is_compared: bool = False

@@ -34,7 +34,7 @@ def find_split_effects(step: TracedStep) -> Iterator[Finding]:
         return
 
     with step.enter_mesh():
-        _, outline, plan = plan_loss(step.spec, step.find_split(), *step.arguments)
+        _, outline, plan = plan_loss(step.spec, step.split, *step.arguments)
     if plan is not None:
         yield from _find_passes_for_metrics(step, plan)
     if outline is not None and outline.claims:
@@ -67,7 +67,7 @@ def _find_passes_for_metrics(step: TracedStep, plan: Plan) -> Iterator[Finding]:
 
 
 def _check_claims(step: TracedStep, outline: Outline) -> Iterator[Finding]:
-    split = step.find_split()
+    split = step.split
     failed = [i for i, doubts in outline.doubts.items() if any(x.is_certain for x in doubts)]
     if step.is_first_step and not failed:
         failed = _measure(step, split, outline)

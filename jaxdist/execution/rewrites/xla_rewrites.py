@@ -6,6 +6,7 @@
   layer with examples `[workers, examples, features]` XLA on CPU would first copy an operand.
 - JAX's attention asks for algorithms that some devices lack; see `product_algorithms`.
 - Large matrix products on CPU get the layout of XLA's fast kernels; see `cpu_products`.
+- The parts of a bucket share their kernels on CPU; see `cpu_splits`.
 - Where results must not depend on the layout of the workers, no product is fused; see `separate_rounding`.
 - Embeddings are looked up shard by shard where XLA would abort; see `sharded_lookup`.
 - A model's constraints on its activations leave the examples spread; see `spread_constraints`.

@@ -184,7 +184,7 @@ def _serialize_readouts(
 
 
 def _read_out(spec: StepSpec, mesh: Mesh, state: State) -> PyTree:
-    return program.build(spec, mesh).readout(state)
+    return program.build(spec, mesh, tuned=False).readout(state)
 
 
 def _read_client(
@@ -194,7 +194,8 @@ def _read_client(
     if spec.algorithm.bank is not None:
         state = with_one_client(state, slot)
     pick = partial(lax.dynamic_index_in_dim, keepdims=False, allow_negative_indices=False)
-    return jax.tree.map(lambda x: pick(x, row), program.build(spec, mesh).evaluated_at(state))
+    models = program.build(spec, mesh, tuned=False).evaluated_at(state)
+    return jax.tree.map(lambda x: pick(x, row), models)
 
 
 def _serialize_readout(
