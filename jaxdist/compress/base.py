@@ -5,15 +5,15 @@ from typing import Any, Literal, NamedTuple, get_args
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.arguments import is_share
-from jaxdist.utils.per_array import trace_once_per_shape
+from jaxdist.utils.per_array import Stacks
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import cached_eval_shape, size_bytes
+from jaxdist.worker.stacks import plan_stacks
 
 Route = Literal["sum", "gather", "exchange"]
 
@@ -127,12 +127,30 @@ def warn_unless_sharded(compressor: Compressor, arrays: list[Any]) -> None:
         )
 
 
+def plan_compression(compressor: Compressor, arrays: list[Any]) -> Stacks:
+    """The stacks in which arrays are compressed.
+
+    A compressor of the user may communicate or call the host, which `jax.vmap` can prevent.
+    """
+    functions = compressor.encode, compressor.decode
+    is_builtin = all(getattr(x, "__module__", "").startswith("jaxdist.") for x in functions)
+    return plan_stacks(arrays, is_allowed=is_builtin)
+
+
 def encode_leaves(compressor: Compressor, key: jax.Array, tree: PyTree) -> list[PyTree]:
     """The payload of every leaf, each encoded with its own key."""
     leaves = jax.tree.leaves(tree)
     warn_unless_sharded(compressor, leaves)
-    encode = trace_once_per_shape(lambda i, x: compressor.encode(jax.random.fold_in(key, i), x))
-    return [encode(np.uint32(i), x) for i, x in enumerate(leaves)]
+    stacks = plan_compression(compressor, leaves)
+    return stacks.unstack(encode_stacks(compressor, key, stacks, stacks.stack(leaves)))
+
+
+def encode_stacks(
+    compressor: Compressor, key: jax.Array, stacks: Stacks, arrays: list[jax.Array]
+) -> list[PyTree]:
+    """`encode_leaves` for stacked arrays; the payloads are stacked too."""
+    leaf_keys = stacks.map_positions(lambda i: jax.random.fold_in(key, i))
+    return stacks.map(lambda _, key, x: compressor.encode(key, x), leaf_keys, arrays)
 
 
 def decode_array(compressor: Compressor, payload: PyTree, like: Any) -> jax.Array:
@@ -149,12 +167,16 @@ def decode_array(compressor: Compressor, payload: PyTree, like: Any) -> jax.Arra
 def decode_leaves(compressor: Compressor, payloads: list[PyTree], like: PyTree) -> PyTree:
     """Decodes the payloads of all leaves into a pytree like `like`."""
     leaves, structure = jax.tree.flatten(like)
-    decode = trace_once_per_shape(
-        lambda like, payload: decode_array(compressor, payload, like), static=1
-    )
-    shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in leaves]
-    decoded = [decode(x, payload) for x, payload in zip(shapes, payloads, strict=True)]
-    return jax.tree.unflatten(structure, decoded)
+    stacks = plan_compression(compressor, leaves)
+    decoded = decode_stacks(compressor, stacks, stacks.stack(payloads))
+    return structure.unflatten(stacks.unstack(decoded))
+
+
+def decode_stacks(
+    compressor: Compressor, stacks: Stacks, payloads: list[PyTree]
+) -> list[jax.Array]:
+    """The inverse of `encode_stacks`."""
+    return stacks.map(lambda like, payload: decode_array(compressor, payload, like), payloads)
 
 
 def check_ratio(example: str, value: Any) -> None:

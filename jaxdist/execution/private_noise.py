@@ -23,17 +23,20 @@ def add_noise(
     total: Params, key: jax.Array, *, deviation: jax.Array, constrain: Callable[[Params], Params]
 ) -> Params:
     """Adds noise of a standard deviation to each number; `constrain` keeps the result sharded."""
-    # XLA takes half a second to compile the noise of an array, so small ones are stacked. The devices of a
-    # worker find the layout of an array by its path, which a stack lacks.
+    # XLA takes half a second to compile the noise of an array, so small ones are stacked.
     leaves, structure = jax.tree.flatten(total)
-    stacks = Stacks(leaves, is_allowed=not layout.axes())
+    stacks = Stacks(leaves)
 
     def add_draw(index: jax.Array, noisy: list[jax.Array]) -> list[jax.Array]:
         privatizer = jax_privacy().noise_addition.gaussian_privatizer(
             stddev=deviation / math.sqrt(DRAWS), prng_key=jax.random.fold_in(key, index)
         )
         noisy, _ = privatizer.update(noisy, privatizer.init(noisy))
-        return jax.tree.leaves(constrain(structure.unflatten(noisy))) if layout.axes() else noisy
+        if not layout.axes():
+            return noisy
+        # The layout of an array is known by its path. A stack has none, and follows its arrays.
+        constrained = constrain(structure.unflatten(stacks.unstack(noisy)))
+        return stacks.replace_singles(noisy, jax.tree.leaves(constrained))
 
     return structure.unflatten(
         stacks.unstack(lax.fori_loop(0, DRAWS, add_draw, stacks.stack(leaves)))

@@ -9,6 +9,8 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from jaxdist.type_aliases import PyTree
+
 # Copying an array of this size takes as long as starting a kernel for it.
 SMALL_BYTES = 2**18
 # This bounds the memory of a copy.
@@ -52,7 +54,13 @@ def _stack(arrays: Sequence[jax.Array]) -> jax.Array:
     return jax.lax.optimization_barrier(jnp.stack(arrays))
 
 
-def group_small_arrays(*lists: Sequence[jax.Array]) -> list[list[int]]:
+def _unstack(tree: PyTree, count: int) -> list[PyTree]:
+    leaves, structure = jax.tree.flatten(tree)
+    columns = [jnp.unstack(x) for x in leaves]
+    return [structure.unflatten(column[i] for column in columns) for i in range(count)]
+
+
+def group_small_arrays(*lists: Sequence[Any]) -> list[list[int]]:
     """The positions in some lists whose arrays are worth stacking. A large array is a group by itself.
 
     >>> group_small_arrays([jnp.ones(2), jnp.ones(3), jnp.zeros(2)])
@@ -82,30 +90,40 @@ class Stacks:
     [4.0, 6.0, 2.0]
     """
 
-    def __init__(self, arrays: Sequence[jax.Array], *, is_allowed: bool = True) -> None:
+    def __init__(self, arrays: Sequence[Any], *, is_allowed: bool = True) -> None:
         self._shapes = [jax.ShapeDtypeStruct(x.shape, x.dtype) for x in arrays]
-        self._groups = (
-            group_small_arrays(arrays) if is_allowed else [[i] for i in range(len(arrays))]
-        )
+        self._is_allowed = is_allowed
+        self._groups = [[i] for i in range(len(arrays))]
+        if is_allowed:
+            self._groups = group_small_arrays(self._shapes)
 
-    @property
-    def positions(self) -> list[Any]:
-        """The stacks of the positions of the arrays, as uint32."""
-        return [np.array(group, np.uint32).squeeze() for group in self._groups]
+    def map_positions(self, function: Callable[[Any], jax.Array]) -> list[jax.Array]:
+        """The stacks of `function(position)`, such as a key for each array; a position is a uint32."""
+        if not self._is_allowed or not self._groups:
+            traced = trace_once_per_shape(function)
+            return [traced(np.uint32(i)) for (i,) in self._groups]
 
-    def stack(self, arrays: Sequence[jax.Array]) -> list[jax.Array]:
-        """The stacks of these arrays, which have the positions of the grouped ones."""
-        members = ([arrays[i] for i in group] for group in self._groups)
-        return [_stack(x) if len(x) > 1 else x[0] for x in members]
+        results = jax.vmap(function)(np.concatenate(self._groups).astype(np.uint32))
+        stacks = jax.lax.split(results, [*map(len, self._groups)])
+        return [x if len(x) > 1 else x[0] for x in stacks]
 
-    def unstack(self, stacks: Sequence[jax.Array]) -> list[jax.Array]:
+    def stack(self, trees: Sequence[PyTree]) -> list[PyTree]:
+        """The stacks of these arrays or pytrees, which have the positions of the grouped arrays."""
+        members = ([trees[i] for i in group] for group in self._groups)
+        return [jax.tree.map(lambda *xs: _stack(xs), *x) if len(x) > 1 else x[0] for x in members]
+
+    def unstack(self, stacks: Sequence[PyTree]) -> list[PyTree]:
         """The inverse of `stack`."""
-        arrays = {}
+        trees = {}
         for group, stack in zip(self._groups, stacks, strict=True):
-            arrays.update(
-                zip(group, jnp.unstack(stack) if len(group) > 1 else [stack], strict=True)
-            )
-        return [arrays[i] for i in range(len(arrays))]
+            members = _unstack(stack, len(group)) if len(group) > 1 else [stack]
+            trees.update(zip(group, members, strict=True))
+        return [trees[i] for i in range(len(trees))]
+
+    def replace_singles(self, stacks: Sequence[PyTree], trees: Sequence[PyTree]) -> list[PyTree]:
+        """The stacks, in which each group of a single array has that of `trees` instead."""
+        pairs = zip(self._groups, stacks, strict=True)
+        return [stack if len(group) > 1 else trees[group[0]] for group, stack in pairs]
 
     def map(
         self,

@@ -1,5 +1,7 @@
 """What is done to every array of a model is traced, and for reductions compiled, once for each shape."""
 
+import re
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -8,6 +10,7 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.utils import per_array
+from jaxdist.worker import stacks
 
 PARAMS = [{"w": np.ones((4, 4), np.float32), "b": np.ones(4, np.float32)} for _ in range(6)]
 BATCH = np.ones((8, 4), np.float32)
@@ -133,26 +136,101 @@ def test_an_algorithm_of_the_user_is_checked_with_every_array():
         jd.execute(algorithm._replace(update=update), loss_fn, worker_axis="data").init(PARAMS)
 
 
-@pytest.mark.medium
-@pytest.mark.parametrize(
-    "compressor", [jd.compress.int8(), jd.compress.error_feedback(jd.compress.sign())]
-)
-def test_stacked_arrays_are_compressed_like_single_ones(compressor, monkeypatch):
-    rng = np.random.default_rng(0)
-    batch = rng.normal(size=(8, 5)).astype(np.float32)
+SGD = optax.sgd(0.1)
+COMPRESSED = {
+    "exchange": jd.all_reduce(SGD, compressor=jd.compress.int8()),
+    "feedback": jd.all_reduce(SGD, compressor=jd.compress.error_feedback(jd.compress.sign())),
+    "gather": jd.all_reduce(SGD, compressor=jd.compress.error_feedback(jd.compress.top_k(0.3))),
+    "sum": jd.all_reduce(SGD, compressor=jd.compress.random_k(0.5)),
+    "low rank": jd.all_reduce(SGD, reducer=jd.compress.power_sgd(1)),
+    "neighbors": jd.choco(SGD, jd.topology.ring(4), jd.compress.int8(), consensus_step=0.5),
+}
+
+
+def train_equal_shapes(algorithm):
+    """The state after three steps of four workers on two devices."""
+    batch = np.random.default_rng(0).normal(size=(4, 4, 5)).astype(np.float32)
 
     def loss(arrays, x):
         return sum(jnp.mean((array - i * x) ** 2) for i, array in enumerate(arrays, 1))
 
-    def train():
-        algorithm = jd.all_reduce(optax.sgd(0.1), compressor=compressor)
-        trainer = jd.execute(algorithm, loss, workers=2, mesh=jax.make_mesh((2,), ("worker",)))
-        state = trainer.init([np.ones((4, 5), np.float32), np.ones((1, 5), np.float32)] * 2)
-        for _ in range(3):
-            state, _ = trainer.step(state, batch.reshape(2, 4, 5))
-        return jax.tree.leaves(state)
+    trainer = jd.execute(algorithm, loss, workers=4, mesh=jax.make_mesh((2,), ("worker",)))
+    state = trainer.init([np.ones((rows, 5), np.float32) for rows in (4, 1, 4, 1, 4, 4)])
+    for _ in range(3):
+        state, _ = trainer.step(state, batch)
+    return jax.tree.leaves(state)
 
-    stacked = train()
-    monkeypatch.setattr(per_array, "MOST_STACKED", 1)
-    for actual, expected in zip(stacked, train(), strict=True):
+
+@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.parametrize("name", COMPRESSED)
+def test_stacked_arrays_are_compressed_like_single_ones(name, monkeypatch):
+    stacked = train_equal_shapes(COMPRESSED[name])
+    monkeypatch.setattr(stacks, "Stacks", lambda x, **_: per_array.Stacks(x, is_allowed=False))
+    for actual, expected in zip(stacked, train_equal_shapes(COMPRESSED[name]), strict=True):
         np.testing.assert_allclose(actual, expected, atol=1e-6)
+
+
+@pytest.mark.medium
+def test_a_compressor_of_the_user_may_communicate_for_arrays_of_one_shape():
+    def encode(key, x):
+        scale = jd.mean(jnp.abs(x).max())
+        return x / scale, scale
+
+    scaled = jd.compress.Compressor(
+        "scaled", encode, lambda payload, like: jnp.multiply(*payload), True, lambda _: 0.0, "sum"
+    )
+    compressed = train_equal_shapes(jd.all_reduce(SGD, compressor=scaled))
+    for actual, expected in zip(compressed, train_equal_shapes(jd.all_reduce(SGD)), strict=True):
+        np.testing.assert_allclose(actual, expected, atol=1e-6)
+
+
+def count_slicing_kernels(compiled):
+    """The number of fused computations with a slice that differ in more than their names."""
+    text = re.sub(
+        r", (metadata|frontend_attributes)=.*|%[\w.-]+|param_[\d.]+", "", compiled.as_text()
+    )
+    return len({x for x in text.split("\n\n") if "calls=" not in x and "slice(" in x})
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    "algorithm", [jd.diloco(SGD, SGD, period=2), COMPRESSED["gather"]], ids=["buckets", "stacks"]
+)
+def test_more_layers_need_no_more_kernels_for_their_messages(algorithm):
+    def count(params):
+        trainer = jd.execute(algorithm, loss_fn, worker_axis="data")
+        return count_slicing_kernels(trainer.lower(params, BATCH).compile())
+
+    assert count(PARAMS * 4) - count(PARAMS) < len(PARAMS)
+
+
+@pytest.mark.medium
+def test_the_parts_of_a_bucket_return_to_their_arrays():
+    def loss(arrays, x):
+        return sum(i * (array.sum() * x.mean()) for i, array in enumerate(arrays))
+
+    trainer = jd.execute(jd.local_sgd(optax.sgd(1.0), period=1), loss, worker_axis="data")
+    arrays = [np.arange(size % 3 + 1, dtype=np.float32) for size in range(12)]
+    state, _ = trainer.step(trainer.init(arrays), np.arange(8, dtype=np.float32))
+    for i, (actual, array) in enumerate(zip(trainer.readout(state), arrays, strict=True)):
+        np.testing.assert_allclose(actual, array - 3.5 * i)
+
+
+def test_a_worker_is_lowered_with_the_constraints_of_its_model_and_no_others():
+    mesh = jax.make_mesh((4, 2), ("data", "model"), axis_types=(jax.sharding.AxisType.Auto,) * 2)
+
+    def count_constraints(depth):
+        def loss(w, x):
+            x = jax.lax.with_sharding_constraint(x @ w, jax.P(None, "model"))
+            for _ in range(depth):
+                x = jnp.sin(x)
+            return x.mean()
+
+        trainer = jd.execute(jd.local_sgd(SGD, period=2), loss, mesh=mesh, worker_axis="data")
+        text = trainer.lower(PARAMS[0]["w"], BATCH).as_text()
+        assert re.search(r'sharding_constraint .*\[\{\}, \{"model"\}\]> : tensor<2x4xf32>', text)
+        return text.count("sharding_constraint")
+
+    assert count_constraints(1) == count_constraints(5)

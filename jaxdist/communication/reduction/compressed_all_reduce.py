@@ -20,8 +20,10 @@ from jaxdist.communication.reduction.summable import check_summable
 from jaxdist.compress.base import (
     Compressor,
     decode_array,
-    decode_leaves,
+    decode_stacks,
     encode_leaves,
+    encode_stacks,
+    plan_compression,
     size_bytes,
     warn_unless_sharded,
 )
@@ -29,7 +31,7 @@ from jaxdist.simulation import faults
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.per_array import Stacks
-from jaxdist.worker import buckets, layout, scope
+from jaxdist.worker import buckets, layout
 from jaxdist.worker.flat import to_parts, unflatten
 from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
@@ -67,16 +69,36 @@ def average(
     Communication:
       See `average_bytes`. Payloads of small leaves are sent together.
     """
+    leaves, structure = jax.tree.flatten(tree)
+    warn_unless_sharded(compressor, leaves)
+    stacks = plan_compression(compressor, leaves)
+    stacked = _average_stacks(stacks.stack(leaves), stacks, compressor, key, residual)
     if compressor.route == "sum":
-        return _average_by_sum(tree, compressor, key)
+        check_summable(compressor, tree)
+    return stacked._replace(
+        mean=structure.unflatten(stacks.unstack(stacked.mean)),
+        decoded=structure.unflatten(stacks.unstack(stacked.decoded)),
+    )
+
+
+def _average_stacks(
+    arrays: list[jax.Array],
+    stacks: Stacks,
+    compressor: Compressor,
+    key: jax.Array,
+    residual: PyTree,
+) -> Average:
+    """`average` for stacked arrays; only the residual is not stacked."""
+    if compressor.route == "sum":
+        return _average_by_sum(arrays, stacks, compressor, key)
     worker_key = jax.random.fold_in(key, worker.index())
     if compressor.route == "gather":
-        return _average_by_gather(tree, compressor, worker_key)
+        return _average_by_gather(arrays, stacks, compressor, worker_key)
     faults.refuse_away(
         f"with {compressor!r} every worker averages one part for all others",
         "leave the compressor out, or write jd.compress.top_k(0.01), whose payloads are sent to every worker",
     )
-    return _average_by_exchange(tree, compressor, worker_key, residual)
+    return _average_by_exchange(arrays, stacks, compressor, worker_key, residual)
 
 
 def average_bytes(tree: PyTree, compressor: Compressor) -> int:
@@ -104,9 +126,10 @@ def second_residual(tree: PyTree, compressor: Compressor) -> PyTree:
     return [jnp.zeros(p.shape, p.dtype) for p in parts]
 
 
-def _average_by_sum(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
-    payloads = encode_leaves(compressor, key, tree)
-    check_summable(compressor, tree)
+def _average_by_sum(
+    arrays: list[jax.Array], stacks: Stacks, compressor: Compressor, key: jax.Array
+) -> Average:
+    payloads = encode_stacks(compressor, key, stacks, arrays)
     leaves, structure = jax.tree.flatten(payloads)
     values = [x for x in leaves if _is_floating(x)]
     if compressor.sum_dtype is not None:
@@ -115,19 +138,21 @@ def _average_by_sum(tree: PyTree, compressor: Compressor, key: jax.Array) -> Ave
     means = iter(mean(values, compressor.sum_dtype))
     summed = jax.tree.unflatten(structure, [next(means) if _is_floating(x) else x for x in leaves])
     return Average(
-        mean=decode_leaves(compressor, summed, tree),
-        decoded=decode_leaves(compressor, payloads, tree),
+        mean=decode_stacks(compressor, stacks, summed),
+        decoded=decode_stacks(compressor, stacks, payloads),
         residual=(),
     )
 
 
-def _average_by_gather(tree: PyTree, compressor: Compressor, key: jax.Array) -> Average:
-    payloads = encode_leaves(compressor, key, tree)
+def _average_by_gather(
+    arrays: list[jax.Array], stacks: Stacks, compressor: Compressor, key: jax.Array
+) -> Average:
+    payloads = encode_stacks(compressor, key, stacks, arrays)
     buffers, unpack = buckets.pack(payloads)
 
     def add(total: PyTree, sent: tuple[jax.Array, list[jax.Array]]) -> tuple[PyTree, None]:
         present, buffers = sent
-        decoded = decode_leaves(compressor, unpack(buffers), tree)
+        decoded = decode_stacks(compressor, stacks, unpack(buffers))
         total = jax.tree.map(
             lambda t, x: t + jnp.where(present, x.astype(t.dtype), 0), total, decoded
         )
@@ -135,24 +160,29 @@ def _average_by_gather(tree: PyTree, compressor: Compressor, key: jax.Array) -> 
 
     # Decode one worker at a time: all payloads decoded at once would need W times the memory of the
     # parameters.
-    zeros = jax.tree.map(lambda x: jnp.zeros(x.shape, wide_shape(x).dtype), tree)
+    zeros = [jnp.zeros(x.shape, wide_shape(x).dtype) for x in arrays]
     total, _ = lax.scan(add, zeros, (worker.present(), worker.all_gather(buffers)))
     n = jnp.maximum(worker.present_count(), 1)
-    means = jax.tree.map(lambda t, x: (t / n.astype(t.dtype)).astype(x.dtype), total, tree)
-    return Average(means, decode_leaves(compressor, payloads, tree), ())
+    means = jax.tree.map(lambda t, x: (t / n.astype(t.dtype)).astype(x.dtype), total, arrays)
+    return Average(means, decode_stacks(compressor, stacks, payloads), ())
 
 
 def _average_by_exchange(
-    tree: PyTree, compressor: Compressor, key: jax.Array, residual: PyTree
+    arrays: list[jax.Array],
+    stacks: Stacks,
+    compressor: Compressor,
+    key: jax.Array,
+    residual: PyTree,
 ) -> Average:
     workers = worker.count()
     me = worker.index()
     second_key = jax.random.fold_in(key, SECOND)
-    leaves, structure = jax.tree.flatten(tree)
-    warn_unless_sharded(compressor, leaves)
+    part_keys = stacks.map_positions(
+        lambda i: jax.random.split(jax.random.fold_in(key, i), workers)
+    )
+    second_keys = stacks.map_positions(lambda i: jax.random.fold_in(second_key, i))
 
-    def encode_leaf(like: Any, i: jax.Array, x: jax.Array) -> PyTree:
-        part_keys = jax.random.split(jax.random.fold_in(key, i), workers)
+    def encode_leaf(like: Any, part_keys: jax.Array, x: jax.Array) -> PyTree:
         return encode_each(compressor, part_keys, x, plan_parts(like, workers))
 
     def decode_own_part(like: Any, payload: PyTree) -> jax.Array:
@@ -161,30 +191,25 @@ def _average_by_exchange(
     def average_own_part(like: Any, payloads: PyTree) -> jax.Array:
         return worker.ordered_sum(jax.vmap(partial(decode_own_part, like))(payloads)) / workers
 
-    def encode_own_part(like: Any, i: jax.Array, mean: jax.Array) -> PyTree:
-        parts = plan_parts(wide_shape(like), workers)
-        return encode_part(compressor, jax.random.fold_in(second_key, i), mean, parts, me)
+    def encode_own_part(like: Any, key: jax.Array, mean: jax.Array) -> PyTree:
+        return encode_part(compressor, key, mean, plan_parts(wide_shape(like), workers), me)
 
     def decode_leaf(like: Any, payloads: PyTree, *, is_mean: bool) -> jax.Array:
         parts = plan_parts(wide_shape(like) if is_mean else like, workers)
         return unflatten(decode_each(compressor, payloads, parts).astype(like.dtype), like.shape)
 
-    # The devices of a worker find the layout of an array by its shape, which a stack would hide.
-    stacks = Stacks(leaves, is_allowed=scope.current().tuned and not layout.axes())
-
-    def decode_all(payloads: list[PyTree], *, is_mean: bool) -> PyTree:
-        decoded = stacks.map(partial(decode_leaf, is_mean=is_mean), payloads, in_axis=1)
-        return structure.unflatten(stacks.unstack(decoded))
+    def decode_all(payloads: list[PyTree], *, is_mean: bool) -> list[jax.Array]:
+        return stacks.map(partial(decode_leaf, is_mean=is_mean), payloads, in_axis=1)
 
     # Worker j receives part j of every worker's arrays, and averages them. The parts stay the first axis.
-    payloads = stacks.map(encode_leaf, stacks.positions, stacks.stack(leaves), out_axis=1)
+    payloads = stacks.map(encode_leaf, part_keys, arrays, out_axis=1)
     buffers, unpack = buckets.pack(payloads, leading=1)
     means = stacks.map(average_own_part, unpack(worker.all_to_all(buffers)), in_axis=1)
     if residual:
         means = [m + r for m, r in zip(means, stacks.stack(residual), strict=True)]
 
     # It compresses that mean again, and sends it to all.
-    mean_payloads = stacks.map(encode_own_part, stacks.positions, means)
+    mean_payloads = stacks.map(encode_own_part, second_keys, means)
     if residual:
         sent_means = stacks.map(decode_own_part, mean_payloads)
         residual = stacks.unstack([m - sent for m, sent in zip(means, sent_means, strict=True)])
@@ -218,10 +243,6 @@ class Parts(NamedTuple):
     full: int
     rest: int
     workers: int
-
-    def astype(self, dtype: Any) -> "Parts":
-        """The same split of an array of another dtype."""
-        return self._replace(like=jax.ShapeDtypeStruct(self.like.shape, dtype))
 
 
 def plan_parts(x: Any, workers: int) -> Parts:

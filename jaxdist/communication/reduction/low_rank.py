@@ -19,6 +19,7 @@ from jaxdist.utils import keys
 from jaxdist.worker.flat import to_parts, unflatten
 from jaxdist.worker.layout import warn_if_replicated
 from jaxdist.worker.shapes import size_bytes
+from jaxdist.worker.stacks import plan_stacks
 
 
 def low_rank(settings: PowerSGD) -> Reducer:
@@ -30,15 +31,19 @@ def low_rank(settings: PowerSGD) -> Reducer:
 
     def init(tree: PyTree) -> Residual:
         large, _ = _split_by_size(tree, settings.rank)
-        matrices = [(*_matrix_shape(x, settings.rank), wide_shape(x).dtype) for x in large]
-        key = keys.key(0)
-        warm_start = [
-            jax.random.normal(jax.random.fold_in(key, i), (m, settings.rank), dtype)
-            for i, (_, m, dtype) in enumerate(matrices)
+        matrices = [
+            jax.ShapeDtypeStruct(_matrix_shape(x, settings.rank), wide_shape(x).dtype)
+            for x in large
         ]
-        return Residual(
-            warm_start, worker.vary([jnp.zeros((n, m), dtype) for n, m, dtype in matrices])
-        )
+        key = keys.key(0)
+
+        def draw_factor(like: Any, key: jax.Array) -> jax.Array:
+            return jax.random.normal(key, (like.shape[1], settings.rank), like.dtype)
+
+        stacks = plan_stacks(matrices)
+        matrix_keys = stacks.map_positions(lambda i: jax.random.fold_in(key, i))
+        warm_start = stacks.unstack(stacks.map(draw_factor, matrix_keys))
+        return Residual(warm_start, worker.vary([jnp.zeros(x.shape, x.dtype) for x in matrices]))
 
     def reduce_mean(
         tree: PyTree,
@@ -109,24 +114,27 @@ def _power_iteration(
         matrix = x if x.ndim == 2 else to_parts(x, len(x))
         Ms.append(matrix.astype(error.dtype) + error)
 
+    stacks = plan_stacks(Ms)
+    Ms = stacks.stack(Ms)
+
     # P = orthogonalize(1/W sum_i M_i Q). The small leaves are averaged in the same all-reduce.
-    own_Ps = [dot(M, Q) for M, Q in zip(Ms, warm_start, strict=True)]
+    own_Ps = stacks.map(lambda _, M, Q: dot(M, Q), Ms, stacks.stack(warm_start))
     Ps, small_means = mean((own_Ps, small))
     warn_if_replicated(
         f"power_sgd({rank}), whose QR decomposition takes the whole factor of the tallest matrix,",
         max(map(size_bytes, Ps), default=0),
         "write a smaller rank, or compress with jd.compress.chunked_top_k(64, chunk=4096)",
     )
-    Ps = [jnp.linalg.qr(P)[0] for P in Ps]
+    Ps = stacks.map(lambda _, P: jnp.linalg.qr(P)[0], Ps)
 
     # Q = 1/W sum_i M_i^T P
-    own_Qs = [dot(M.T, P) for M, P in zip(Ms, Ps, strict=True)]
+    own_Qs = stacks.map(lambda _, M, P: dot(M.T, P), Ms, Ps)
     Qs = mean(own_Qs)
-    approximations = iter([dot(P, Q.T) for P, Q in zip(Ps, Qs, strict=True)])
+    approximations = iter(stacks.unstack(stacks.map(lambda _, P, Q: dot(P, Q.T), Ps, Qs)))
 
     # The residual is computed with this worker's own Q, not with the mean Q. Otherwise the difference
     # between its gradients and the mean would accumulate in the residual without bound.
-    errors = [M - dot(P, Q.T) for M, P, Q in zip(Ms, Ps, own_Qs, strict=True)]
+    errors = stacks.unstack(stacks.map(lambda _, M, P, Q: M - dot(P, Q.T), Ms, Ps, own_Qs))
 
     exact_means = iter(small_means)
 
@@ -135,7 +143,7 @@ def _power_iteration(
             return unflatten(next(approximations), x.shape).astype(x.dtype)
         return next(exact_means)
 
-    return jax.tree.map(take_mean, tree), Qs, worker.vary(errors)
+    return jax.tree.map(take_mean, tree), stacks.unstack(Qs), worker.vary(errors)
 
 
 def rescale_residuals(
