@@ -54,7 +54,6 @@ HEADINGS = {
         "docs/sites/slow_links": "",
         "docs/sites/continued_pretraining": "Continued pre-training",
         "docs/sites/site_in_your_loop": "An existing script as a site",
-        "docs/sites/table_sites": "",
         "docs/sites/consortium": "",
         "docs/sites/changing_sites": "",
         "docs/sites/differential_privacy": "",

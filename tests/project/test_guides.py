@@ -40,8 +40,8 @@ GUIDES += [
     "docs/reference/combining",
     "docs/reference/limits",
 ]  # Reference pages with programs.
-# tests/processes/test_two_sites.py and tests/tasks/tables/test_table_sites.py run the configs of these.
-OF_TWO_SITES = {"docs/sites/two_sites", "docs/sites/table_sites"}
+# tests/processes/test_two_sites.py runs the config of this one.
+OF_TWO_SITES = {"docs/sites/two_sites"}
 
 # What people search for: the page that answers, and code in it that the test below runs.
 RECIPES = {

@@ -286,16 +286,11 @@ def test_a_site_that_dies_within_the_exchange_is_left_out(tmp_path):
 
 @pytest.mark.essential
 @pytest.mark.slow
-@pytest.mark.parametrize("source", ["configs/table.py", "docs/sites/table_sites.md"])
 def test_the_config_of_tables_trains_one_model_that_is_evaluated_without_the_folder(
-    tmp_path, source, standard_promotion
+    tmp_path, standard_promotion
 ):
-    path, options = ROOT / source, "--label ill --steps 20 --workers 1 --sites 2"
-    options += " --drop patient --categories ward"
-    if path.suffix == ".md":
-        code = re.findall(r"```python\n(.*?)```", path.read_text(), re.S)[0]
-        path, options = tmp_path / "hospital.py", ""
-        path.write_text(code)
+    path = ROOT / "configs/table.py"
+    options = "--label ill --steps 20 --workers 1 --sites 2 --drop patient --categories ward"
 
     def trained(job):
         table = table_of(job, patient=["Ada", "Boris"] * 20)
