@@ -100,7 +100,7 @@ def killed() -> list[float]:
 
 
 def main() -> None:
-    """Prints the comparison, with which docs/evidence/predictions.md ends."""
+    """Prints the comparison, with which docs/scale/plan.md ends."""
     assumed = predict.UTILISATION * chips.CHIPS["v5e"].peak / 1e12
     steps = 90 * 1_281_167 / (32 * 256)
     size = 4 * 25.6e6
@@ -124,7 +124,7 @@ The second table compares absolute figures.
 | TFLOP/s of a v5e chip in MaxText | 99 to 120 | {assumed:.0f} |
 | how much longer a step of all-reduce SGD takes than one of stochastic gradient push, on 32 nodes at \
 10 Gb/s | at least {published:.2f} s | {predicted:.2f} s |
-| the duration of two [killed runs](studies.md#killed-processes) | {walls} s | {expected} s |
+| the duration of two [killed runs](../evidence/studies.md#killed-processes) | {walls} s | {expected} s |
 
 - The predicted speed of a chip is {predict.UTILISATION:.0%} of its peak rate.
   Set `--utilisation` to the value of your model.

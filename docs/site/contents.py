@@ -88,7 +88,6 @@ HEADINGS = {
         "docs/evidence/benchmarks": "Benchmarks",
         "docs/evidence/studies": "Studies",
         "docs/evidence/published": "",
-        "docs/evidence/predictions": "Accuracy of predictions",
         "configs/README": "Configs and their results",
     },
     "Project": {
