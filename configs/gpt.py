@@ -6,7 +6,7 @@ A transformer of 437,760 parameters predicts the next byte of the reference of t
 comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
 
 With the defaults DiLoCo has only 10 outer steps, and its learning rate is too high for its outer momentum.
-The tuned results in configs/README.md add these options to `jaxdist train`:
+These options for `jaxdist train` are tuned, as configs/README.md describes:
 
     --algorithm all_reduce --learning-rate 0.003 --clip 1
     --algorithm compressed --learning-rate 0.0015 --clip 1 --outer-learning-rate 1 --outer-momentum 0.7

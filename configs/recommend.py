@@ -9,7 +9,7 @@ A worker's batch of 32 ratings has at most 32 of the 400 items, so the 8 % of th
 sends are all that can differ from zero. With the defaults, gossip does worse than `all_reduce`, because a
 worker sees a user in few of its batches, and each worker's Adam handles these rare gradients on its own.
 
-The tuned results in configs/README.md add these options to `jaxdist train`:
+These options for `jaxdist train` are tuned, as configs/README.md describes:
 
     --algorithm all_reduce --learning-rate 0.02 --epsilon 1e-8
     --algorithm compressed --learning-rate 0.02 --epsilon 1e-8

@@ -55,12 +55,13 @@ FIELDS = {
 # The data of the first three must be downloaded. The next two predict other things than their fields: clicks
 # instead of ratings, and single paragraphs. The next three train longer than the other gpt configs, or begin
 # with a pretrained model. The last are gpt with fewer workers, for larger models, and digits_diloco on
-# two sites, each of which would wait for the other.
+# two sites, each of which would wait for the other. An asynchronous algorithm has a clock of its own.
 LEFT_OUT = {
     *("vision_cifar10", "vision_imagenet", "vision_resnet_gossip"),
     *("recommend_dlrm", "gpt_paragraphs"),
     *("gpt_muloco", "gpt_sparseloco", "gpt_finetune"),
     *("gpt_sharded", "digits_joint"),
+    "digits_asynchronous",
 }
 # These fields show the text of another config, which somebody has trained into `--folder`, on a file: the
 # letters of a model that begins with nothing are no words yet.
@@ -294,14 +295,12 @@ def replaced(page: str, title: str, text: str) -> str:
 
     >>> page = replaced("", "Medicine", "## Medicine\\n\\nold\\n")
     >>> page = replaced(page, "Medicine", "## Medicine\\n\\nnew\\n")
-    >>> page.count("## Medicine"), "old" in page.split(), page.count("Not measured yet.") == len(FIELDS) - 1
-    (1, False, True)
+    >>> page.count("## Medicine"), "old" in page.split(), page.count("## ")
+    (1, False, 1)
     """
     old = dict(re.findall(r"^## (.+)\n\n((?:(?!## ).*\n?)*)", page, flags=re.MULTILINE))
     old[title] = text.split("\n\n", 1)[1]
-    parts = (
-        f"## {name}\n\n{old.get(name, 'Not measured yet.').strip()}\n" for name in FIELDS.values()
-    )
+    parts = (f"## {name}\n\n{old[name].strip()}\n" for name in FIELDS.values() if name in old)
     introduction = page.partition("\n## ")[0]
     return "\n".join([introduction, *parts])
 
