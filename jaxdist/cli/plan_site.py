@@ -162,7 +162,7 @@ def _advise(protocol: ProtocolConfig, schedule: Schedule, exchanges: list[float]
     if not protocol.delay:
         return [f"with jd.streaming_diloco, {fix}"]
     factor = math.ceil(10 * longest / schedule.hidden_seconds) / 10
-    return [fix, f"a batch {factor:,} times as large would be enough"]
+    return [f"a batch {factor:,} times as large would be enough", fix]
 
 
 def show(plan: SitePlan, network: Network, *, title: str, steps: int) -> None:
@@ -202,9 +202,6 @@ def show(plan: SitePlan, network: Network, *, title: str, steps: int) -> None:
         printing.row(f"from {format_rate(plan.rates.sites)}", "the delay hides the exchange")
     printing.row(
         f"from {format_rate(plan.rates.int4)}", "data parallelism in four bits never waits"
-    )
-    printing.row(
-        f"below {format_rate(plan.rates.single_site)}", "one site with all the data is faster"
     )
 
 

@@ -55,13 +55,11 @@ class Rates(NamedTuple):
       float32: from here on, data parallelism never waits.
       int4: the same with four-bit gradients.
       sites: from here on, the sites never wait; None if the delay is too short for any rate.
-      single_site: below this, one site with all the data finishes before the sites.
     """
 
     float32: float
     int4: float
     sites: float | None
-    single_site: float
 
 
 def count_transfers(sites: int, *, has_slices: bool = False) -> float:
@@ -114,16 +112,13 @@ def compute_rates(
     An exchange of the sites takes `request_seconds` besides.
 
     >>> [round(rate or 0) for rate in compute_rates(1000, 4000, Schedule(6, 5, 1.0), sites=4)]
-    [48000, 6750, 800, 174]
+    [48000, 6750, 800]
     """
-    # One site alone needs the steps of all. That is the time of a round with this exchange.
-    longest_exchange = (sites - 1) * schedule.training_seconds + schedule.hidden_seconds
     transfer_seconds = schedule.hidden_seconds - request_seconds
     return Rates(
         float32=count_ring_bits(parameters, FLOAT32_BITS, sites) / schedule.step_seconds,
         int4=count_ring_bits(parameters, INT4_BITS, sites) / schedule.step_seconds,
         sites=round_bits / transfer_seconds if transfer_seconds > 0 else None,
-        single_site=round_bits / longest_exchange,
     )
 
 

@@ -88,7 +88,7 @@ def test_the_advice_hides_the_exchange():
 
     waiting = plan(2)
     assert waiting.prediction.efficiency < 0.8
-    delay, batch = (float(re.search(r"[\d.]+", fix)[0]) for fix in waiting.advice)
+    batch, delay = (float(re.search(r"[\d.]+", fix)[0]) for fix in waiting.advice)
     for hidden in plan(int(delay)), plan(2, 0.4 * batch):
         assert (hidden.prediction.efficiency, hidden.advice) == (1, [])
     assert plan(int(delay) - 1).prediction.efficiency < 1
@@ -132,12 +132,11 @@ def test_each_rate_is_where_two_ways_of_training_take_equally_long(sites):
 
     schedule = site_rounds.Schedule(period, delay, step)
     rates = site_rounds.compute_rates(parameters, sites * parameters, schedule, sites=sites)
-    float32, int4, hidden, single = rates
+    float32, int4, hidden = rates
     for rate, bits in ((float32, 32), (int4, 4.5)):
         assert time_ring(rate, bits) == pytest.approx(time_sites(rate))
         assert time_ring(0.99 * rate, bits) > time_sites(0.99 * rate)
     assert time_sites(0.99 * hidden) > time_sites(hidden) == pytest.approx(period * step)
-    assert time_sites(single) == pytest.approx(sites * period * step)
 
 
 @pytest.mark.medium
