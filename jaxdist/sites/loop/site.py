@@ -69,7 +69,7 @@ class Site:
 
     A site that has dropped out continues with the model and the step of the others, so steps may be skipped.
     The site closes itself after the last step, and at the end of the process. Use it as a context manager if
-    the process outlives a loop that ends earlier. The others do not wait for a loop that has ended early.
+    the process outlives a loop that ends earlier. The others then continue only if `min_sites` allows that.
     After an exception or a `stop`, they wait for its restart as `jd.Joint` says.
 
     Args:
