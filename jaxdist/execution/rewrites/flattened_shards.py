@@ -5,6 +5,7 @@ Only an array that is split along its first dimension alone is flattened in plac
 
 import math
 from collections.abc import Callable, Sequence
+from functools import cache
 
 from jax.sharding import PartitionSpec
 
@@ -17,6 +18,7 @@ from jaxdist.worker.scope import Layouts
 def warn_of_gather(layouts: Callable[[], Layouts], equations: Sequence[JaxprEqn]) -> list[JaxprEqn]:
     """A pass for a worker with several devices, which changes nothing."""
     constraint = spread_constraints.find_primitive()
+    layouts = cache(layouts)
     # The keys are ids, because an operand may be a literal, which has no hash.
     constrained_specs: dict[int, PartitionSpec] = {}
     for equation in equations:
