@@ -27,6 +27,7 @@ BATCH = EXAMPLES[:16]
 MESH = Mesh(np.array(jax.devices()), ("data",))
 INNER = optax.adamw(1e-3)
 OUTER = optax.sgd(0.7, momentum=0.9, nesterov=True)
+EXACT = jd.all_reduce(INNER)
 
 
 class Block(nnx.Module):
@@ -84,7 +85,7 @@ def start_plain(model):
 
 def start_all_reduce(model):
     """The first step of the README's call."""
-    trainer = jd.execute(jd.all_reduce(INNER), loss_fn)
+    trainer = jd.execute(EXACT, loss_fn)
     return trainer.step(trainer.init(model), BATCH)
 
 
@@ -120,9 +121,9 @@ def start_plain_diloco(model):
     return jax.jit(step, donate_argnums=(0, 1))(*jax.jit(init)(put(params)), put(BATCH, "data"))
 
 
-def start_diloco(model):
-    """The first step of `jd.diloco`."""
-    trainer = jd.execute(jd.diloco(INNER, OUTER, period=PERIOD), loss_fn, worker_axis="data")
+def start(algorithm, model):
+    """The first step of an algorithm with eight workers."""
+    trainer = jd.execute(algorithm, loss_fn, worker_axis="data")
     return trainer.step(trainer.init(model), BATCH)
 
 
@@ -137,15 +138,20 @@ def lower(algorithm, model):
     jd.execute(algorithm, loss_fn, worker_axis="data").lower(model, BATCH)
 
 
-def run_plain(model):
-    """A loop of 30 steps, which evaluates and saves with Orbax three times."""
+def run_plain(model, folder, steps=30):
+    """A loop that evaluates and saves with Orbax every ten steps, and resumes from its folder."""
     graph, params = nnx.split(model)
-    params = put(params)
+    params = put(jax.device_get(params))  # The step must not donate the arrays of the model.
     moments = jax.jit(INNER.init, out_shardings=NamedSharding(MESH, P()))(params)
     step = jax.jit(make_plain_step(graph), donate_argnums=(0, 1))
     evaluate = jax.jit(lambda params, x: loss_fn(nnx.merge(graph, params), x))
-    with tempfile.TemporaryDirectory() as folder, ocp.CheckpointManager(folder) as manager:
-        for number in range(1, 31):
+    with ocp.CheckpointManager(folder) as manager:
+        first = manager.latest_step() or 0
+        if first:
+            params, moments = manager.restore(
+                first, args=ocp.args.StandardRestore((params, moments))
+            )
+        for number in range(first + 1, steps + 1):
             params, moments, loss = step(params, moments, put(BATCH, "data"))
             float(loss)
             if number % 10 == 0:
@@ -153,7 +159,7 @@ def run_plain(model):
                 manager.save(number, args=ocp.args.StandardSave((params, moments)))
 
 
-def run(model):
+def run(model, folder, steps=30, *, algorithm=EXACT, **options):
     """The same as a run."""
     task = jd.tasks.Task(
         init=lambda key: model,
@@ -162,10 +168,43 @@ def run(model):
         evaluations={"test": jd.tasks.evaluation.mean(compute_errors, EXAMPLES, better="lower")},
     )
     experiment = jd.Experiment(
-        algorithm=jd.all_reduce(INNER), task=task, steps=30, evaluate_every=10, save_every=10
+        algorithm=algorithm, task=task, steps=steps, evaluate_every=10, save_every=10, **options
     )
-    with tempfile.TemporaryDirectory() as folder:
-        jd.train(experiment, folder, verbose=False)
+    jd.train(experiment, f"{folder}/run", verbose=False)
+
+
+def run_local_steps(model, folder, *, is_site):
+    """A run of DiLoCo with three rounds, as the only site of a shared folder or as no site."""
+    joint = jd.Joint(f"{folder}/shared", site=0, sites=1) if is_site else None
+    run(model, folder, algorithm=jd.diloco(INNER, OUTER, period=10), workers=1, joint=joint)
+
+
+def time_run(job, model, *, resumes=False):
+    """The CPU seconds of a run in a new folder, or of its continuation from step 10 to step 20."""
+    for each in make_small_model(), model:
+        with tempfile.TemporaryDirectory() as folder:
+            timed = partial(job, each, folder)
+            if resumes:
+                timed(10)
+                jax.clear_caches()
+                timed = partial(timed, 20)
+            seconds = time_call(timed)
+    return seconds
+
+
+def time_first_save(save, model):
+    """The CPU seconds of `save(folder, state)`."""
+    for each in make_small_model(), model:
+        state = jd.execute(EXACT, loss_fn).init(each)
+        with tempfile.TemporaryDirectory() as folder:
+            seconds = time_call(partial(save, folder, state))
+    return seconds
+
+
+def save_plain(folder, state):
+    """Saves the arrays of a state with Orbax."""
+    with ocp.CheckpointManager(folder) as manager:
+        manager.save(0, args=ocp.args.StandardSave(jax.tree.leaves(state)))
 
 
 def time_host(call):
@@ -189,9 +228,10 @@ def time_plain_readout(model):
 
 
 def time_readout(model):
-    """`trainer.readout`."""
-    trainer = jd.execute(jd.all_reduce(INNER), loss_fn)
-    return time_host(partial(trainer.readout, trainer.init(model)))
+    """`trainer.readout` after a step."""
+    trainer = jd.execute(EXACT, loss_fn)
+    state, _ = trainer.step(trainer.init(model), BATCH)
+    return time_host(partial(trainer.readout, state))
 
 
 def time_plain_evaluation(model):
@@ -204,7 +244,7 @@ def time_plain_evaluation(model):
 
 def time_evaluation(model):
     """`trainer.evaluate` after a step."""
-    trainer = jd.execute(jd.all_reduce(INNER), loss_fn)
+    trainer = jd.execute(EXACT, loss_fn)
     state, _ = trainer.step(trainer.init(model), BATCH)
     return time_host(partial(trainer.evaluate, state, loss_fn, BATCH))
 
@@ -222,27 +262,56 @@ def measure_gossip(make_topology, model):
     return lowered.compile().memory_analysis().temp_size_in_bytes
 
 
-def time_job(job, model):
+def time_call(call):
     """The CPU seconds of all threads."""
-    jax.block_until_ready(job(nnx.Linear(WIDTH, WIDTH, rngs=nnx.Rngs(0))))
     began = time.process_time()
-    jax.block_until_ready(job(model))
+    jax.block_until_ready(call())
     return time.process_time() - began
 
 
+def time_job(job, model):
+    """The CPU seconds of `job(model)`."""
+    time_call(partial(job, make_small_model()))
+    return time_call(partial(job, model))
+
+
+COMPRESSORS = {
+    "int8": jd.compress.int8(),
+    "sign": jd.compress.error_feedback(jd.compress.sign()),
+    "top_k": jd.compress.error_feedback(jd.compress.top_k(0.01)),
+    "chunked_top_k": jd.compress.error_feedback(jd.compress.chunked_top_k(4, chunk=64)),
+    "random_k": jd.compress.random_k(0.1),
+}
+ALGORITHMS = {
+    "exact": EXACT,
+    "diloco": jd.diloco(INNER, OUTER, period=PERIOD),
+    "streaming_diloco": jd.streaming_diloco(INNER, OUTER, period=PERIOD, fragments=2, delay=2),
+    "gossip": jd.gossip(INNER, jd.topology.ring(8)),
+    "power_sgd": jd.all_reduce(INNER, reducer=jd.compress.power_sgd(2)),
+    **{name: jd.all_reduce(INNER, compressor=x) for name, x in COMPRESSORS.items()},
+}
 JOBS = {
     "start_plain": start_plain,
     "start_all_reduce": start_all_reduce,
     "start_plain_diloco": start_plain_diloco,
-    "start_diloco": start_diloco,
     "lower_plain": lower_plain,
-    "lower_diloco": partial(lower, jd.diloco(INNER, OUTER, period=PERIOD)),
-    "lower_exact": partial(lower, jd.all_reduce(INNER)),
-    "lower_int8": partial(lower, jd.all_reduce(INNER, compressor=jd.compress.int8())),
+    **{f"start_{name}": partial(start, x) for name, x in ALGORITHMS.items()},
+    **{f"lower_{name}": partial(lower, ALGORITHMS[name]) for name in ("exact", "diloco", "int8")},
+}
+RUNS = {
     "run_plain": run_plain,
     "run": run,
+    "run_private": partial(run, privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1)),
+    "run_diloco": partial(run_local_steps, is_site=False),
+    "run_site": partial(run_local_steps, is_site=True),
 }
-MEASUREMENTS = {name: partial(time_job, job) for name, job in JOBS.items()} | {
+MEASUREMENTS = {
+    **{name: partial(time_job, job) for name, job in JOBS.items()},
+    **{name: partial(time_run, job) for name, job in RUNS.items()},
+    "resume_plain": partial(time_run, run_plain, resumes=True),
+    "resume": partial(time_run, run, resumes=True),
+    "save_plain": partial(time_first_save, save_plain),
+    "save": partial(time_first_save, lambda folder, state: jd.checkpoint.save(folder, 0, state)),
     "plain_readout": time_plain_readout,
     "readout": time_readout,
     "plain_evaluation": time_plain_evaluation,
@@ -250,6 +319,11 @@ MEASUREMENTS = {name: partial(time_job, job) for name, job in JOBS.items()} | {
     "ring": partial(measure_gossip, jd.topology.ring),
     "star": partial(measure_gossip, jd.topology.star),
 }
+
+
+def make_small_model():
+    """A model of two arrays."""
+    return nnx.Linear(WIDTH, WIDTH, rngs=nnx.Rngs(0))
 
 
 def make_model(blocks):

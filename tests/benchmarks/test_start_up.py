@@ -11,12 +11,12 @@ from benchmarks.speed import start_up
 
 
 def test_each_row_has_the_ratio_of_its_jobs(monkeypatch):
-    ours = {row.ours for row in start_up.ROWS.values()}
-    monkeypatch.setattr(start_up, "run_job", lambda job, blocks, _: blocks if job in ours else 2)
-    rows = start_up.measure(blocks=(3, 5), rounds=2).splitlines()
-    assert rows[0].endswith("| 36 arrays | 60 arrays |")
-    assert rows[2].endswith("| 1.50 (2.00 s) | 2.50 (2.00 s) |")
-    assert all("| 1.50 (" in row and "| 2.50 (" in row for row in rows[2:])
+    monkeypatch.setattr(start_up, "run_job", lambda job, blocks, _: len(job) + blocks)
+    lines = start_up.measure(blocks=(3, 5), rounds=2).splitlines()
+    assert lines[0].endswith("| 36 arrays | 60 arrays |")
+    assert lines[2].endswith("| 1.36 (14.0 s) | 1.31 (16.0 s) |")
+    for line, row in zip(lines[2:], start_up.ROWS.values(), strict=True):
+        assert f"| {(len(row.ours) + 5) / (len(row.baseline) + 5):.2f} (" in line
 
 
 @pytest.mark.slow
@@ -25,6 +25,8 @@ def test_the_baselines_take_the_same_step(standard_promotion):
         program = runpy.run_path(str(start_up.PROGRAM))
         losses = []
         for name in ("start_plain", "start_all_reduce", "start_plain_diloco", "start_diloco"):
-            loss = program[name](nnx.Linear(32, 32, rngs=nnx.Rngs(0)))[-1]
+            loss = program["JOBS"][name](nnx.Linear(32, 32, rngs=nnx.Rngs(0)))[-1]
             losses.append(loss["loss"] if isinstance(loss, dict) else loss)
     np.testing.assert_allclose(losses, losses[0], rtol=1e-5)
+    jobs = {job for row in start_up.ROWS.values() for job in (row.ours, row.baseline)}
+    assert jobs <= program["MEASUREMENTS"].keys()
