@@ -10,6 +10,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.abstract import is_function
+from jaxdist.adapter.flat_trees import FlatTree
 from jaxdist.adapter.split_model import merge, split
 from jaxdist.adapter.structure import flattening_once
 from jaxdist.algorithms.base import Algorithm, State
@@ -388,7 +389,6 @@ class Trainer:
         checks.check_state(state)
         return merge(self._to_user_mesh(self.programs.full_evaluated_at(state)))
 
-    @under_any_mesh
     def readout(self, state: State[ModelT], *, share_frozen: bool = False) -> ModelT:
         """The readout: the global or averaged model, whose parameters you evaluate and deploy.
 
@@ -400,9 +400,13 @@ class Trainer:
           share_frozen: return the state's frozen arrays instead of a copy. They stay valid after `step` and
             `steps`, but not after `compiled` or another function that donates the whole state.
         """
+        return merge(self._read_flat(state, share_frozen=share_frozen).unflatten())
+
+    @under_any_mesh  # It moves flat leaves much faster than those of modules.
+    def _read_flat(self, state: State, *, share_frozen: bool) -> FlatTree:
         flat_state = self._dispatcher.flatten(state)
         self._adopt_layouts(state)
-        return merge(self._reader.read(flat_state, share_frozen=share_frozen).unflatten())
+        return self._reader.read(flat_state, share_frozen=share_frozen)
 
     @under_any_mesh
     def unpack(self, state: State[ModelT], *, like: PyTree = None) -> Unpacked[ModelT]:

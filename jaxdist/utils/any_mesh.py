@@ -3,6 +3,7 @@
 import contextlib
 import contextvars
 import functools
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
@@ -44,9 +45,26 @@ def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
             return function(*args, **given)
         with _no_mesh():
             result = function(*args, **given)
-        return jax.tree.map(_usable, result, is_leaf=_stays_on_its_mesh)
+        return _move_result(result)
 
     return call
+
+
+def _move_result(result: Any) -> Any:
+    """Applies `_usable` to each array. As pytrees, NNX modules would lose their tied weights."""
+    nnx = sys.modules.get("flax.nnx")
+
+    def is_module(x: Any) -> bool:
+        return nnx is not None and isinstance(x, nnx.Module)
+
+    leaves, structure = jax.tree.flatten(result, lambda x: _stays_on_its_mesh(x) or is_module(x))
+    modules = [*filter(is_module, leaves)]
+    if nnx is not None and modules:
+        graph, state = nnx.split(modules)  # Modules may share weights with each other.
+        modules = nnx.merge(graph, jax.tree.map(_usable, state))
+
+    moved_modules = iter(modules)
+    return structure.unflatten(next(moved_modules) if is_module(x) else _usable(x) for x in leaves)
 
 
 def _stays_on_its_mesh(x: Any) -> bool:

@@ -138,3 +138,16 @@ def test_a_layer_from_an_explicit_mesh_is_replicated_on_a_mesh_without_its_axes(
         state = trainer.init(layer, share_frozen=True)
     _, metrics = trainer.step(state, jd.data.shard_batch(x, options["workers"]))
     np.testing.assert_allclose(metrics["loss"], expected, rtol=1e-5)
+
+
+@pytest.mark.parametrize("kind", TYPES)
+def test_the_weights_of_a_model_stay_tied_within_and_between_modules(kind):
+    model = {name: nnx.Linear(2, 2, use_bias=False, rngs=nnx.Rngs(0)) for name in "abc"}
+    model["b"] = nnx.Sequential(model["b"], model.pop("c"))
+    model["b"].layers[0].kernel = model["b"].layers[1].kernel = model["a"].kernel
+    with jax.set_mesh(mesh_with(("data",), kind)):
+        trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), lambda m, x: m["b"](m["a"](x)).mean())
+        state = trainer.init(model)
+        for result in trainer.readout(state), trainer.unpack(state).params:
+            first, second = result["b"].layers
+            assert first.kernel is second.kernel is result["a"].kernel
