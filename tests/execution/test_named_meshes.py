@@ -259,3 +259,22 @@ def test_jax_is_unpatched_after_a_step():
     other = make_mesh(worker=1, data=4, model=2)
     with jax.set_mesh(other), pytest.raises(ValueError, match="should match the mesh"):
         jax.eval_shape(with_shard_map(mesh), PARAMS, BATCH["x"])
+
+
+@pytest.mark.medium
+def test_workers_that_share_devices_take_a_constraint_on_explicit_axes():
+    mesh = jax.make_mesh((2, 2), ("data", "model"), axis_types=(AxisType.Explicit,) * 2)
+
+    def train(constrain):
+        def loss(w, x, key):
+            hidden = constrain(jnp.dot(x, w, out_sharding=HIDDEN))
+            return jnp.mean(hidden**2 * jax.random.uniform(key))
+
+        algorithm = jd.local_sgd(optax.sgd(RATE), period=5)
+        trainer = jd.execute(algorithm, loss, mesh=mesh, worker_axis="data", workers=4)
+        x = np.arange(32, dtype=np.float32).reshape(8, 4) / 32
+        state, _ = trainer.step(trainer.init(np.ones((4, 4), np.float32)), x)
+        return np.asarray(state.local.params)
+
+    constrained = train(lambda x: lax.with_sharding_constraint(x, HIDDEN))
+    np.testing.assert_allclose(constrained, train(lambda x: x), rtol=1e-6)
