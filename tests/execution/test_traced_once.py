@@ -94,3 +94,33 @@ def test_a_state_that_is_restored_from_shapes_compiles_one_step(tmp_path, worker
     with compilations() as compiled:
         second.step(state, batch)
     assert not compiled
+
+
+@pytest.mark.medium
+def test_a_run_of_a_single_sharded_worker_compiles_one_step(tmp_path, caplog):
+    task = jd.tasks.Task(
+        init=lambda key: {"w": np.ones((2, 4, 4), np.float32)},
+        loss_fn=lambda p, x: jnp.mean((x @ p["w"][0] @ p["w"][1]) ** 2),
+        stream=jd.data.Stream(np.ones((8, 4), np.float32), [np.arange(8)], batch_size=4),
+    )
+    execution = jd.Execution(model_axes=(("fsdp", 2),), sharding={"w": jax.P(None, "fsdp", None)})
+    experiment = jd.Experiment(
+        algorithm=jd.diloco(optax.sgd(0.01, momentum=0.9), optax.sgd(1.0), period=2),
+        task=task,
+        steps=4,
+        steps_per_call=2,
+        workers=1,
+        execution=execution,
+        writers=(),
+    )
+    with jax.log_compiles():
+        jd.train(experiment, tmp_path, verbose=False)
+    assert caplog.text.count("Compiling jit(stepped)") == 1
+
+
+def test_the_compiled_step_of_a_spread_worker_can_be_transformed_and_traced():
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), counted()[0])
+    state = trainer.abstract_state(jnp.zeros(3))
+    _, metrics = jax.eval_shape(trainer.compiled, state, X)
+    assert metrics["loss"].shape == ()
+    assert trainer.compiled.trace(state, X).lower(lowering_platforms=("tpu",)).as_text()
