@@ -75,6 +75,8 @@ GROUPS = {
 FORWARDING = {"eval", "predict", "export", "advise", "plan"}
 # These continue when their output loses its reader. The output of any other command is its only purpose.
 TRAINING = {"train", "launch", "sweep"}
+# The parser would drop all but the last of these flags.
+SINGLE_FILES = {"eval": ("file",), "export": ("to",), "predict": ("file", "to")}
 # These work during a training, and on one host of a TPU slice. The other commands choose their devices.
 ON_CPU = {
     "status",
@@ -153,9 +155,9 @@ def _run(name: str, words: list[str]) -> int:
         home.check_current()
     if name == "launch" and "train" in words and "--" not in words:
         words.insert(words.index("train"), "--")  # the user may omit it
-    targets = {tuple(flag.values) for flag in split_flags(words) if flag.name == "to"}
-    if name in ("export", "predict") and len(targets) > 1:
-        printing.refuse(f"jaxdist {name} takes one --to: run it once for each")
+    for single in SINGLE_FILES.get(name, ()):
+        if len({tuple(flag.values) for flag in split_flags(words) if flag.name == single}) > 1:
+            printing.refuse(f"jaxdist {name} takes one --{single}: run it once for each")
     if name in ON_CPU:
         accelerators.leave_accelerators_alone()
     command = COMMANDS[name]

@@ -83,3 +83,11 @@ def test_the_error_of_a_command_names_its_flag(capsys):
 def test_the_advice_for_a_straggler_says_what_is_simulated(capsys):
     assert main(["advise", "--model-bytes", "1e6", "--step-seconds", "1", "--slower", "3"]) == 0
     assert "run in lockstep on a simulated clock" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("name", "flag"), [("eval", "file"), ("predict", "file"), ("export", "to")]
+)
+def test_a_second_file_is_not_dropped_in_silence(name, flag, capsys):
+    assert main([name, "run", f"--{flag}", "a.txt", f"--{flag}=b.txt"]) == 2
+    assert f"jaxdist {name} takes one --{flag}: run it once for each" in capsys.readouterr().err

@@ -172,7 +172,9 @@ def test_a_folder_without_a_model_is_rejected_with_a_one_line_error(tmp_path, mo
     with pytest.raises(jd.Refused, match="MLP cannot be saved.*GPT"):
         jd.models.save_pretrained(tmp_path, jd.models.MLP(), {})
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
-    with pytest.raises(jd.Refused, match="cannot load nobody/nothing: it is not in the cache"):
+    with pytest.raises(
+        jd.Refused, match="cannot load nobody/nothing: it is no folder here and not in"
+    ):
         jd.models.load_pretrained("nobody/nothing")
     with pytest.raises(jd.Refused, match="neither a folder nor a name"):
         jd.models.load_pretrained("no folder")

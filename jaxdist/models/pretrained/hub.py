@@ -160,5 +160,5 @@ def _download(name: str, files: list[str], revision: str | None) -> Path:
                 "set HF_HUB_CACHE to another folder"
             ) from error
         kind = type(error).__name__
-        reason = f"it is not in the cache, and Hugging Face cannot be reached ({kind})"
+        reason = f"it is no folder here and not in the cache, and Hugging Face cannot be reached ({kind})"
     raise Refused(f"cannot load {name}: {reason}")
