@@ -148,7 +148,9 @@ def test_gpus_hide_a_delayed_exchange_behind_the_scans_without_a_second_state(
         merge="progress",
         compressor=compressor,
     )
-    plain = read_scanned_step(algorithm, tuned=False)
+    # A hidden exchange needs the whole outer state on each worker, which a plain step would shard.
+    unsharded = algorithm._replace(features=algorithm.features._replace(shard_shared=None))
+    plain = read_scanned_step(unsharded, tuned=False)
     overlapped = read_scanned_step(algorithm, overlap=True)
     assert plain.exposed_share == 1
     assert overlapped.sent_bytes == plain.sent_bytes
