@@ -113,11 +113,7 @@ def pytest_unconfigure(config):
 @pytest.hookimpl(tryfirst=True)  # before pytest-split reads the durations
 def pytest_configure(config):
     """Sets the flags that make XLA compile faster; it reads them when it compiles its first program."""
-    flags = "--xla_cpu_parallel_codegen_split_count=1"
-    # Later versions end the process for this flag, which they do not know.
-    if jax.__version_info__ < (0, 11):
-        flags += " --xla_cpu_use_fusion_emitters=false"
-    os.environ.setdefault("XLA_FLAGS", flags)
+    os.environ.setdefault("XLA_FLAGS", "--xla_cpu_parallel_codegen_split_count=1")
     if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
         _inherit_no_ignored_signal()
     elif signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:

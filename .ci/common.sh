@@ -67,28 +67,15 @@ inside() {
   PATH="$work/$1/bin:$PATH" VIRTUAL_ENV="$work/$1" TESTS_CACHE_DIR=$cache "${@:2}"
 }
 
-# Makes an empty environment: make_environment NAME PYTHON_VERSION
-# pyenv builds Python without profile-guided optimization, and the tests spend half of their time in the interpreter.
-# So conda-forge's build of the same release is used if micromamba can install it.
-make_environment() {
-  local python release prefix=$work/python$2
-  python=$(.ci/python "$2") || return
-  release=$("$python" -c 'import platform; print(platform.python_version())')
-  if command -v micromamba >/dev/null && timeout --foreground 120 micromamba create --quiet --yes \
-    --root-prefix "$prefix.cache" --prefix "$prefix" --override-channels --channel conda-forge "python=$release"; then
-    python=$prefix/bin/python
-  fi
-  "$python" -m venv "$work/$1" && inside "$1" python -VV
-}
-
-# The environment for the versions of constraints.txt: make_pinned_environment PYTHON_VERSION
-# The newest pip installs them in two thirds of the time.
+# Makes the environment for the versions of constraints.txt. The newest pip installs them fastest.
 make_pinned_environment() {
-  make_environment pinned "$1" && inside pinned pip install --upgrade pip
+  local python
+  python=$(.ci/python) || return
+  "$python" -m venv "$work/pinned" && inside pinned python -VV && inside pinned pip install --upgrade pip
 }
 
 # The import makes sure that no test is skipped for want of these libraries.
 install_interop() {
-  inside pinned pip install '.[interop]' &&
+  inside pinned pip install -c constraints.txt '.[interop]' &&
     inside pinned python -c 'import datasets, equinox, haiku, opacus, torch, transformers'
 }

@@ -3,7 +3,7 @@
     jaxdist train configs/gpt.py --algorithm diloco
 
 A transformer of 437,760 parameters predicts the next byte of the reference of the Python language, which
-comes with CPython (here 3.11.7). The windows are split evenly at random; nothing is downloaded.
+comes with CPython. The windows are split evenly at random; nothing is downloaded.
 
 With the defaults DiLoCo has only 10 outer steps, and its learning rate is too high for its outer momentum.
 These options for `jaxdist train` are tuned, as configs/README.md describes:

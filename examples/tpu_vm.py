@@ -102,7 +102,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     several = {"nargs": "+", "action": "extend", "default": []}
     files.add_argument("--data", **several, help="files or folders for the working directory")
     files.add_argument("--packages", **several, help="further packages for pip to install")
-    files.add_argument("--python", default="3.13", help="the Python to install, 3.11 or newer")
+    files.add_argument("--python", default="3.14", help="the Python to install, 3.14 or newer")
     files.add_argument(
         "--hf-token", action="store_true", help="pass your token of Hugging Face on as HF_TOKEN"
     )

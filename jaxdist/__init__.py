@@ -10,17 +10,17 @@ from jaxdist.utils import lazy_names
 __version__ = "0.8.0"
 # The oldest supported versions, as in pyproject.toml. pip checks them only at installation, so this module
 # checks them at every import, without importing JAX.
-PYTHON, JAX = (3, 11), (0, 10, 2)
+PYTHON, JAX = (3, 14), (0, 12, 2)
 
 
 def _check(python: tuple[int, ...], jax: str) -> None:
     """Rejects a Python or a JAX that jaxdist was not made for.
 
-    >>> _check((3, 11), "0.10.2"), _check((3, 14), "0.12.1.dev1")
+    >>> _check((3, 14), "0.12.2"), _check((3, 15), "0.13.0.dev1")
     (None, None)
-    >>> _check((3, 11), "0.9.2")
+    >>> _check((3, 14), "0.9.2")
     Traceback (most recent call last):
-    ImportError: this is JAX 0.9.2, and jaxdist ... needs 0.10.2 or newer; run pip install -U jax
+    ImportError: this is JAX 0.9.2, and jaxdist ... needs 0.12.2 or newer; run pip install -U jax
     """
     if python < PYTHON:
         raise ImportError(f"this is Python {_dotted(python)}, and jaxdist needs {_dotted(PYTHON)}")

@@ -4,16 +4,7 @@ import os
 from collections.abc import Callable, Mapping
 from functools import partial
 from types import CodeType
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeVar
-
-# The type of the user's model. Python 3.11 has no defaults for type variables, which only a checker needs.
-if TYPE_CHECKING:
-    import typing_extensions
-
-    ModelT = typing_extensions.TypeVar("ModelT", default=Any)
-else:
-    ModelT = TypeVar("ModelT")
-Result_co = TypeVar("Result_co", covariant=True)
+from typing import Any, Literal, Protocol
 
 PyTree = Any
 # The parameters of a model: a pytree of arrays.
@@ -34,15 +25,15 @@ MetricsRecord = Mapping[str, Any]
 StopRequested = Callable[[], bool]
 
 
-class Function(Protocol[Result_co]):
+class Function[Result](Protocol):
     """A function that makes a model. A module can be called too, but has no code object."""
 
     __code__: CodeType
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Result_co:
+    def __call__(self, *args: Any, **kwargs: Any) -> Result:
         """Makes the model."""
         ...
 
 
 # A Python number comes back as an array, so it leaves the type of the model open.
-ModelOrFunction = Function[ModelT] | partial[ModelT] | float | ModelT
+type ModelOrFunction[ModelT] = Function[ModelT] | partial[ModelT] | float | ModelT

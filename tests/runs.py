@@ -235,7 +235,7 @@ def statuses(folder: Path) -> list[dict]:
     for file in sorted((folder / "status").glob("*.json")):
         try:
             records.append(json.loads(file.read_text()))
-        except (OSError, ValueError):  # it is being replaced
+        except OSError, ValueError:  # it is being replaced
             continue
     return records
 

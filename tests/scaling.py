@@ -42,8 +42,6 @@ LARGE = (6, 2048, 8192), (6, 8192, 2048), (32768, 2048)
 SMALL = (3, 64, 128), (3, 128, 64), (320, 64)
 ANNOTATIONS = jax.P(None, "fsdp"), jax.P(None, "fsdp"), jax.P(None, "fsdp")
 STEPS = 6
-# The tests turn these emitters off to compile faster. That changes what is fused, and with it the memory.
-USUAL_FUSIONS = {"xla_cpu_use_fusion_emitters": True} if jax.__version_info__ < (0, 11) else {}
 
 
 def loss_fn(params, batch, key):
@@ -115,7 +113,7 @@ def zeros_like(x):
 
 def megabytes(program):
     """The arguments, results and temporaries of one device."""
-    memory = program.compile(USUAL_FUSIONS).memory_analysis()
+    memory = program.compile().memory_analysis()
     held = memory.argument_size_in_bytes + memory.output_size_in_bytes - memory.alias_size_in_bytes
     return (held + memory.temp_size_in_bytes) / 1e6
 

@@ -26,13 +26,8 @@ jobs:
       matrix:
         include:
           - name: Lint and types
-            python: "3.11"
             command: ruff check . && ruff format --check . && lint-imports && pyright
-          - name: Tests with the older JAX
-            python: "3.11"
-            command: python -m pytest -n 2
-          - name: Tests with the newer JAX
-            python: "3.13"
+          - name: Tests
             command: python -m pytest -n 2
     steps:
       - uses: actions/checkout@v5
@@ -40,7 +35,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: |
             constraints.txt
@@ -59,7 +54,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: pip install -c constraints.txt '.[test]'
       - run: python -m pytest -n 2
       - run: python -m pytest -m 'medium or slow' tests/processes/test_macos.py
@@ -76,7 +71,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: pip install '.[test]'
       # This ignores the upper bound on JAX, to show when it can be raised.
       - run: pip install --upgrade jax flax
@@ -99,6 +94,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/full ${{ matrix.part }}/${{ strategy.job-total }}

@@ -55,7 +55,7 @@ def train_sites(network: Network, megabits: float, **options: Any) -> dict[str, 
     evaluated = [record for record in sites[0] if "test/perplexity" in record]
     times = [read_goodput(network.folder / str(site)) for site in range(SITES)]
     step_seconds, percent = np.mean(
-        [*map(partial(pace, period=options["period"]), times, sites)], 0
+        [*map(partial(pace, period=options["period"]), times, sites, strict=True)], 0
     )
     return {
         "losses": [math.log(record["test/perplexity"]) for record in evaluated],

@@ -80,7 +80,7 @@ def processor_seconds(program: Program) -> float:
     for path in Path("/proc").glob("[0-9]*/stat"):
         try:
             fields = path.read_text().rpartition(")")[2].split()
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         parents[int(path.parent.name)] = int(fields[1])
         used[int(path.parent.name)] = int(fields[11]) + int(fields[12])

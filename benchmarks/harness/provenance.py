@@ -51,7 +51,7 @@ def describe_commit() -> str:
     try:
         commit = run_git("rev-parse", "--short", "HEAD").strip()
         changes = run_git("status", "--porcelain", "--", *SOURCES, ":!*.md")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "an unknown commit"
     if changes:
         return f"commit {commit} with uncommitted changes"

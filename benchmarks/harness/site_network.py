@@ -53,7 +53,7 @@ def isolated(function: Callable[..., Any], **options: Any) -> Any:
     command += ["unshare", "--net", "--uts", "--pid", "--mount-proc", "--kill-child"]
     try:
         subprocess.run([*command, "tc", "qdisc"], check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         raise Refused("a private network needs root, util-linux and iproute2") from None
     command += [sys.executable, "-c", f"import {__name__} as x; x._inside()"]
     kept = {name: x for name, x in os.environ.items() if not re.search("(?i)proxy|^AWS_", name)}

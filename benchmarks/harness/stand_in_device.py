@@ -67,7 +67,7 @@ def make_device_call(function: Callable[[int], object]) -> Callable[[jax.Array],
     """
 
     @ctypes.CFUNCTYPE(c_void_p, POINTER(_CallFrame))
-    def handle(pointer: "ctypes._Pointer[_CallFrame]") -> None:
+    def handle(pointer: ctypes._Pointer[_CallFrame]) -> None:
         frame = pointer.contents
         if frame.extension and frame.extension.contents.kind == METADATA_EXTENSION:
             frame.extension.contents.metadata.contents.version[:] = API_VERSION

@@ -52,14 +52,14 @@ def parameters(node: Definition) -> list[Parameter]:
     given = node.args
     positional = [*given.posonlyargs, *given.args]
     defaults = [None] * (len(positional) - len(given.defaults)) + given.defaults
-    listed = list(map(_parameter, positional, defaults))
+    listed = list(map(_parameter, positional, defaults, strict=True))
     if given.posonlyargs:
         listed.insert(len(given.posonlyargs), Parameter("/"))
     if given.vararg:
         listed.append(_parameter(given.vararg, None, "*"))
     elif given.kwonlyargs:
         listed.append(Parameter("*"))
-    listed += map(_parameter, given.kwonlyargs, given.kw_defaults)
+    listed += map(_parameter, given.kwonlyargs, given.kw_defaults, strict=True)
     if given.kwarg:
         listed.append(_parameter(given.kwarg, None, "**"))
     return [x for x in listed if x.name not in ("self", "cls")]

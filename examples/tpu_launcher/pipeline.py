@@ -189,7 +189,7 @@ class Pipeline:
             time.sleep(POLL_SECONDS)
             self._check_not_preempted()
 
-    def _follow_once(self, job_id: str, transcript: "Transcript") -> None:
+    def _follow_once(self, job_id: str, transcript: Transcript) -> None:
         is_stopping = False
         for record in self.tpu.call_job_program("follow", job_id):
             host = record["jaxdist_host"]

@@ -180,7 +180,9 @@ def unwrap_frozen_keys(params: Any) -> Any:
             return jax.random.key_data(x)
         return jax.eval_shape(jax.random.key_data, x)
 
-    return params.layout.build([*map(unwrap_if_frozen_key, params.layout.entries, params.arrays)])
+    return params.layout.build(
+        [*map(unwrap_if_frozen_key, params.layout.entries, params.arrays, strict=True)]
+    )
 
 
 def list_ties(params: Any) -> list[list[Name]]:

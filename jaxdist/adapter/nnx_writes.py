@@ -10,6 +10,7 @@ import jax.numpy as jnp
 
 from jaxdist.adapter.leaves import Path, is_instance
 from jaxdist.adapter.structure import flatten
+from jaxdist.jaxprs import list_input_types
 from jaxdist.jaxprs.editing import Cut, make_slicer
 from jaxdist.utils.keys import is_key
 from jaxdist.utils.patches import spy_on
@@ -32,7 +33,7 @@ class Write(NamedTuple):
 
     def compute(self, arrays: Mapping[Path, jax.Array]) -> jax.Array:
         """The value for these arrays of the model."""
-        types = zip(self.cut.reads, self.cut.program.in_avals, strict=True)
+        types = zip(self.cut.reads, list_input_types(self.cut.program), strict=True)
         (value,) = self.cut({i: arrays[self.operands[i]].astype(x.dtype) for i, x in types})
         return value
 

@@ -90,7 +90,7 @@ class ReusableTree:
         """The tree of these objects, after their arrays have been replaced in place."""
         values = map(leaves.__getitem__, self._variable_indices)
         # A deque without capacity runs the loop in C.
-        deque(map(self._value_slot.__set__, self._objects.variables, values), maxlen=0)
+        deque(map(self._value_slot.__set__, self._objects.variables, values, strict=True), maxlen=0)
 
         items = self._items.copy()
         for position, index in self._plain_indices.items():
@@ -112,7 +112,7 @@ class ReusableTree:
         # These are the values of all the dicts, listed in a third of the time that `dict.values` takes.
         namespaces = [*map(vars, self._objects.modules)]
         values = gc.get_referents(*namespaces)
-        # From Python 3.13 on, an object may hold the values itself, and its dict then refers to none.
+        # An object may hold the values itself, and its dict then refers to none.
         if len(values) != sum(map(len, namespaces)):
             values = [value for namespace in namespaces for value in namespace.values()]
         values += map(self._value_slot.__get__, self._objects.empty_variables)
@@ -126,11 +126,11 @@ class ReusableTree:
         attributes = self._list_attributes()
         # Variables compare their arrays, so a child must be identical. A static value may be equal.
         children = itertools.compress(attributes, self._is_child)
-        if not all(map(operator.is_, children, self._children)):
+        if not all(map(operator.is_, children, self._children, strict=False)):
             return False
         try:
             return attributes == self._attributes and self._list_metadata() == self._metadata
-        except (TypeError, ValueError, RuntimeError):  # A new value may be an array.
+        except TypeError, ValueError, RuntimeError:  # A new value may be an array.
             return False
 
 

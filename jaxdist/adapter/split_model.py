@@ -98,12 +98,12 @@ class Layout:
         paths.extend(self.named)
         return frozenset(path.split("/")[0] for path in paths)
 
-    def join(self, trained: PyTree, frozen: PyTree, mutable: PyTree) -> "SplitModel":
+    def join(self, trained: PyTree, frozen: PyTree, mutable: PyTree) -> SplitModel:
         """The model with these parts."""
         arrays = self.trained.arrays(trained) | self.frozen.arrays(frozen)
         return self.build(arrays | self.mutable.arrays(mutable))
 
-    def build(self, arrays: Sequence[Any] | Mapping[int, Any]) -> "SplitModel":
+    def build(self, arrays: Sequence[Any] | Mapping[int, Any]) -> SplitModel:
         """The model with these arrays."""
         return SplitModel(self.whole.build(arrays), self)
 
@@ -127,7 +127,7 @@ class SplitModel:
         return [(keys[0], x) for keys, x in children], (self.layout, node)
 
     @classmethod
-    def tree_unflatten(cls, static: Any, children: Any) -> "SplitModel":
+    def tree_unflatten(cls, static: Any, children: Any) -> SplitModel:
         """The opposite of `tree_flatten_with_keys`."""
         layout, node = static
         return cls(node.unflatten(children), layout)

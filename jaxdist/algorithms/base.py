@@ -1,7 +1,7 @@
 """The interface of an algorithm: four pure functions over a `State` with a shared and a local part."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -17,18 +17,16 @@ from jaxdist.communication.reduction import shards
 from jaxdist.errors import Refused
 from jaxdist.jaxprs.traversal import find_read_variables
 from jaxdist.simulation.waiting import Synchronization
-from jaxdist.type_aliases import ModelT, Params, PyTree
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.worker.sequential_vmap import isolate
 from jaxdist.worker.shapes import size_bytes as size_bytes
-
-T = TypeVar("T", bound=type)
 
 # Folded into the key of `update`. No worker has this index, so the key differs from that of every loss.
 UPDATE = np.uint32(2**32 - 1)
 
 
-class State(NamedTuple, Generic[ModelT]):
+class State[ModelT = Any](NamedTuple):
     """The state of an algorithm between steps. Each algorithm defines its own `shared` and `local`.
 
     Attributes:
@@ -115,12 +113,12 @@ class OuterStep(NamedTuple):
     start: Callable[[State], State] = lambda state: state
     averages_memory: bool = False
     weights: tuple[float, ...] | None = None
-    fragments: tuple["OuterStep", ...] = ()
+    fragments: tuple[OuterStep, ...] = ()
     delay: int = 0
     merge: str = ""
     note_sent: Callable[[State], State] = lambda state: state
 
-    def lifted(self, lift: Callable[["OuterStep"], "OuterStep"]) -> "OuterStep":
+    def lifted(self, lift: Callable[[OuterStep], OuterStep]) -> OuterStep:
         """Applies a wrapper's change to this outer step and to those of its fragments."""
         return lift(self)._replace(fragments=tuple(map(lift, self.fragments)))
 
@@ -190,7 +188,7 @@ REPLACED = (
 STEP_FUNCTIONS = frozenset({"init", "gradient_at", "update", "active", "alive", "report"})
 
 
-def _drop_stale_fields_on_replace(cls: T) -> T:
+def _drop_stale_fields_on_replace[T: type](cls: T) -> T:
     """Lets `_replace` drop the fields that describe the functions which it replaces."""
     original_replace = vars(cls)["_replace"]
 
@@ -424,7 +422,7 @@ def local_init(inner: optax.GradientTransformation, params: Params) -> PyTree:
     is_raw_key = [False] * len(leaves)
     if any(keys.may_be_raw_key(jax.typeof(x)) for x in leaves):
         is_raw_key = jax.tree.leaves(find_raw_keys(inner, params))
-    return structure.unflatten(map(make_per_worker, leaves, is_raw_key))
+    return structure.unflatten(map(make_per_worker, leaves, is_raw_key, strict=True))
 
 
 def check_key(name: str, key: jax.Array) -> None:
@@ -483,7 +481,7 @@ def depends_on_last_argument(function: Callable[..., Any], *args: PyTree) -> boo
         return False
     shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
     program = jax.make_jaxpr(function)(*shapes)
-    return program.jaxpr.invars[-1] in find_read_variables(program)
+    return program.invars[-1] in find_read_variables(program)
 
 
 def apply(

@@ -80,7 +80,7 @@ def _list_gpu_driver() -> Iterator[tuple[str, str]]:
     command = ["nvidia-smi", "--query-gpu=driver_version,name", "--format=csv,noheader"]
     try:
         lines = subprocess.check_output(command, text=True, timeout=30).splitlines()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         lines = ["nvidia-smi fails"]
     yield "NVIDIA driver", "; ".join(dict.fromkeys(lines))
 

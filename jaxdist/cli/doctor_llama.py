@@ -58,7 +58,7 @@ def attention() -> Comparison:
         by_xla = partial(jax.nn.dot_product_attention, mask=mask, is_causal=True)
         with jax.default_matmul_precision("highest"):
             expected = _with_gradients(partial(by_xla, implementation="xla"), jnp.float32(drawn))
-        return jnp.stack([*map(_relative_error, reached, expected)])
+        return jnp.stack([*map(_relative_error, reached, expected, strict=True)])
 
     mesh = make_mesh((jax.device_count(),), (worker.AXIS,))
     mapped = over_workers(error, (None,), 0, workers=workers, mesh=mesh)

@@ -190,7 +190,7 @@ def _has_initial_weights(record: Mapping[str, Any], file: Path) -> bool:
     try:
         with safe_open(file, "np") as weights:
             norm = project_arrays(map(weights.get_tensor, weights.keys()))[0]
-    except (OSError, SafetensorError):
+    except OSError, SafetensorError:
         return False
     return math.isclose(norm, initial[0], rel_tol=1e-12)
 

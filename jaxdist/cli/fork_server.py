@@ -104,7 +104,7 @@ def _fork_on_request(channel: Connection) -> dict[str, str]:
         if channel.poll(children.POLL_SECONDS):
             try:
                 request = channel.recv_bytes()
-            except (EOFError, ConnectionError):
+            except EOFError, ConnectionError:
                 sys.exit(0)  # the supervisor has closed the channel
             if not (pid := os.fork()):
                 os.setpgid(0, 0)  # a group of its own, which the supervisor can kill

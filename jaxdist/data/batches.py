@@ -57,7 +57,7 @@ def shard_batch(batch: PyTree, workers: int, *, batch_axes: PyTree = 0) -> PyTre
         return np.moveaxis(parts, axis, 0) if axis else parts
 
     leaves, structure = jax.tree.flatten(batch)
-    return structure.unflatten(map(shard, leaves, axes))
+    return structure.unflatten(map(shard, leaves, axes, strict=True))
 
 
 def join_batch(batch: PyTree, *, batch_axes: PyTree = 0) -> PyTree:
@@ -71,7 +71,9 @@ def join_batch(batch: PyTree, *, batch_axes: PyTree = 0) -> PyTree:
         return leaf[0] if axis is None else np.concatenate(leaf, axis)
 
     leaves, structure = jax.tree.flatten(batch)
-    return structure.unflatten(map(join, leaves, resolve_axes(batch_axes, batch, leading=1)))
+    return structure.unflatten(
+        map(join, leaves, resolve_axes(batch_axes, batch, leading=1), strict=True)
+    )
 
 
 def convert_tensors(batch: PyTree) -> PyTree:

@@ -104,7 +104,7 @@ def move_examples_first(batch: PyTree, axes: LeafAxes) -> PyTree:
         return leaf.swapaxes(0, axis)
 
     leaves, structure = jax.tree.flatten(batch)
-    return structure.unflatten(map(move, leaves, axes))
+    return structure.unflatten(map(move, leaves, axes, strict=True))
 
 
 def move_examples_back(batch: PyTree, axes: LeafAxes) -> PyTree:
@@ -114,4 +114,4 @@ def move_examples_back(batch: PyTree, axes: LeafAxes) -> PyTree:
         return leaf[:, 0] if axis is None else leaf.swapaxes(1, 1 + axis)
 
     leaves, structure = jax.tree.flatten(batch)
-    return structure.unflatten(map(move, leaves, axes))
+    return structure.unflatten(map(move, leaves, axes, strict=True))

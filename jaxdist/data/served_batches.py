@@ -8,7 +8,7 @@ import functools
 import threading
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import jax
 import numpy as np
@@ -16,7 +16,6 @@ import numpy as np
 from jaxdist.type_aliases import PyTree
 
 Shape = tuple[int, ...]
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 
 class Served(NamedTuple):
@@ -54,7 +53,7 @@ def _forget_unheld() -> None:
     _served[:] = [x for x in _served if any(holder() is not None for holder in x.holders)]
 
 
-def notes_batches(method: Method) -> Method:
+def notes_batches[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorates the method `batch` of a stream."""
 
     @functools.wraps(method)

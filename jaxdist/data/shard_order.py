@@ -206,7 +206,7 @@ class ShardOrder:
             shards=np.concatenate([shards[: len(heads)], shards]),
             ends=np.cumsum(lengths),
             stops=np.concatenate([heads, stops]),
-            lane_bounds=np.cumsum([reserved, *(before_end - before_start)]),
+            lane_bounds=np.cumsum(np.append(reserved, before_end - before_start)),
         )
 
     def _shuffle_shard(self, epoch: int, shard: int) -> np.ndarray:

@@ -70,7 +70,7 @@ class Ledger(NamedTuple):
         return self._asdict() | {"entries": entries}
 
     @classmethod
-    def from_json(cls, fields: Mapping[str, Any]) -> "Ledger":
+    def from_json(cls, fields: Mapping[str, Any]) -> Ledger:
         """Reads what `to_json` has written."""
         entries = {name: Entry(**x) for name, x in fields["entries"].items()}
         return cls(
@@ -146,7 +146,7 @@ def read(path: Path) -> Ledger | None:
         return None
     except OSError as error:
         cause = error.strerror
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         cause = "it is damaged, or is another kind of file"
     raise Refused(
         f"the ledger {path} cannot be read ({cause}), so what these data have spent is unknown, and "

@@ -37,7 +37,7 @@ def _pipeline(collective: str) -> Options:
 # Each entry is one setting, with the names that versions of XLA have for it, the newest first.
 GPU_DEFAULTS: tuple[Options, ...] = (
     {"xla_gpu_enable_latency_hiding_scheduler": True},
-    # With this estimator, JAX 0.12 schedules no matrix product during the all-reduce of a layer.
+    # With this estimator, XLA schedules no matrix product during the all-reduce of a layer.
     {"xla_gpu_enable_analytical_sol_latency_estimator": False},
     # A loop gathers the weights of the next layer, and sums the gradients of the previous one.
     _pipeline("all_gather"),

@@ -283,7 +283,7 @@ def _has_linear_gradient(loss: Callable[..., Any], weights: Weights, *args: Any)
         # Only differentiation shows the primitives in the rule of a `jax.custom_jvp`.
         try:
             answer = has_nonlinear_gradient(jax.make_jaxpr(with_tangent)(weights, *args))
-        except (TypeError, NotImplementedError):  # The rule can only be transposed.
+        except TypeError, NotImplementedError:  # The rule can only be transposed.
             return False
     return answer is Answer.NO
 

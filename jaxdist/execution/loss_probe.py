@@ -80,7 +80,7 @@ def _stack_pairs(spec: StepSpec, batch: PyTree) -> tuple[PyTree, PyTree]:
 
     pairs = min(count // 2, MOST_PAIRS)
     first, last = (
-        structure.unflatten(map(partial(stack, numbers=numbers), leaves, axes))
+        structure.unflatten(map(partial(stack, numbers=numbers), leaves, axes, strict=True))
         for numbers in (range(pairs), range(-1, -pairs - 1, -1))
     )
     return first, last

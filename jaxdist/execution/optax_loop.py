@@ -16,7 +16,6 @@ from jaxdist.algorithms.features.changed_params import holds_params, with_common
 from jaxdist.algorithms.features.compose import compose, with_all_steps
 from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
-from jaxdist.execution.cache_guard import guard_compilation_cache
 from jaxdist.execution.checks.outer_guards import check_not_chained, skipped_by_another
 from jaxdist.execution.gradient import where_active
 from jaxdist.jaxprs.editing import remove_dead_code
@@ -109,7 +108,6 @@ def as_optax(
         value_fn: Any = None,
         **_: Any,
     ) -> tuple[Any, Any]:
-        guard_compilation_cache(jax.default_backend())
         if params is None:
             raise Refused(
                 "as_optax needs the parameters; write optimizer.update(grads, state, params)"

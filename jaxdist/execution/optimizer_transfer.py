@@ -1,6 +1,6 @@
 """Moves the state of a plain optax optimizer into the state of a trainer, and out of it."""
 
-from typing import Any, Generic, NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -23,12 +23,12 @@ from jaxdist.execution.sharding import mirrors, offloading
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.processes.global_arrays import whole_array
-from jaxdist.type_aliases import ModelT, Params, PyTree
+from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.keys import is_key, may_be_raw_key
 from jaxdist.worker import layout
 
 
-class Unpacked(NamedTuple, Generic[ModelT]):
+class Unpacked[ModelT = Any](NamedTuple):
     """What a training of plain optax continues from, and `trainer.init` too.
 
     Attributes:
@@ -104,7 +104,7 @@ def _write_slots(state: State, slots: list[Slot], arrays: list[Any], mesh: Mesh)
         placed.append(put_global(x if isinstance(x, jax.Array) else np.asarray(x), sharding))
 
     def write(stored: list[PyTree], arrays: list[jax.Array]) -> list[PyTree]:
-        wholes = structure.unflatten(map(_cast_like, arrays, shapes))
+        wholes = structure.unflatten(map(_cast_like, arrays, shapes, strict=True))
         return [slot.write(*pair) for slot, *pair in zip(slots, stored, wholes, strict=True)]
 
     old = [slot.stored for slot in slots]

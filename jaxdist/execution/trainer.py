@@ -47,7 +47,7 @@ from jaxdist.execution.sharding.sharded_init import TracedParams
 from jaxdist.execution.sharding.user_mesh import find_mesh_of_model
 from jaxdist.execution.step_spec import StepSpec
 from jaxdist.jaxprs.tracing import is_tracing
-from jaxdist.type_aliases import ModelOrFunction, ModelT, Params, PyTree
+from jaxdist.type_aliases import ModelOrFunction, Params, PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_function
 from jaxdist.utils.garbage_collection import without_collections
@@ -76,7 +76,7 @@ class Trainer:
         spec: StepSpec,
         mesh: Mesh,
         programs: program.Programs,
-        build_on_mesh: Callable[[Mesh], "Trainer"] | None = None,
+        build_on_mesh: Callable[[Mesh], Trainer] | None = None,
     ) -> None:
         self.loss_fn = loss_fn
         self.spec = spec
@@ -121,7 +121,7 @@ class Trainer:
         return self.programs.step
 
     @under_any_mesh
-    def init(
+    def init[ModelT = Any](
         self,
         params: ModelOrFunction[ModelT],
         *,
@@ -295,7 +295,7 @@ class Trainer:
         return self._abstract_state(shapes, annotated)
 
     @under_any_mesh
-    def step(self, state: State[ModelT], batch: PyTree) -> tuple[State[ModelT], Metrics]:
+    def step[ModelT](self, state: State[ModelT], batch: PyTree) -> tuple[State[ModelT], Metrics]:
         """One step of all workers.
 
         Args:
@@ -315,7 +315,7 @@ class Trainer:
             return self._run(state, batch, leading=0)
 
     @under_any_mesh
-    def steps(self, state: State[ModelT], batches: PyTree) -> tuple[State[ModelT], Metrics]:
+    def steps[ModelT](self, state: State[ModelT], batches: PyTree) -> tuple[State[ModelT], Metrics]:
         """Runs k steps in one call, by a scan.
 
         Args:
@@ -389,7 +389,7 @@ class Trainer:
         checks.check_state(state)
         return merge(self._to_user_mesh(self.programs.full_evaluated_at(state)))
 
-    def readout(self, state: State[ModelT], *, share_frozen: bool = False) -> ModelT:
+    def readout[ModelT](self, state: State[ModelT], *, share_frozen: bool = False) -> ModelT:
         """The readout: the global or averaged model, whose parameters you evaluate and deploy.
 
         Within a round of local steps it is the aggregate of the workers' models, so it has every step. Under
@@ -409,7 +409,7 @@ class Trainer:
         return self._reader.read(flat_state, share_frozen=share_frozen)
 
     @under_any_mesh
-    def unpack(self, state: State[ModelT], *, like: PyTree = None) -> Unpacked[ModelT]:
+    def unpack[ModelT](self, state: State[ModelT], *, like: PyTree = None) -> Unpacked[ModelT]:
         """The parameters, the optimizer's state and the step, to continue without this trainer.
 
         Plain optax continues from them, and so does any algorithm with the same inner optimizer:

@@ -3,7 +3,6 @@
 from typing import cast
 
 from jax.core import ShapedArray
-from jax.extend.core import ClosedJaxpr as ClosedJaxpr
 from jax.extend.core import Jaxpr as Jaxpr
 from jax.extend.core import JaxprEqn as JaxprEqn
 from jax.extend.core import Literal as Literal
@@ -12,8 +11,6 @@ from jax.extend.core import Var as Var
 from jax.extend.core import jaxpr_as_fun as jaxpr_as_fun
 from jax.extend.core import primitives as primitives
 
-# From JAX 0.11 on these two are the same type.
-AnyJaxpr = ClosedJaxpr | Jaxpr
 # An operand of an equation, or a result of a jaxpr.
 Atom = Var | Literal
 
@@ -21,3 +18,13 @@ Atom = Var | Literal
 def get_array_type(atom: Atom) -> ShapedArray:
     """The abstract value of a variable or a literal that is known to be an array."""
     return cast(ShapedArray, atom.aval)
+
+
+def list_input_types(program: Jaxpr) -> list[ShapedArray]:
+    """The abstract values of the arguments of a jaxpr that takes only arrays."""
+    return cast(list[ShapedArray], program.in_avals)
+
+
+def list_output_types(program: Jaxpr) -> list[ShapedArray]:
+    """The abstract values of the results of a jaxpr that returns only arrays."""
+    return cast(list[ShapedArray], program.out_avals)

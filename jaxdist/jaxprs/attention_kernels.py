@@ -6,7 +6,7 @@
 import re
 from collections.abc import Iterator
 
-from jaxdist.jaxprs import AnyJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.traversal import walk_equations
 
 KERNELS = {
@@ -33,7 +33,7 @@ OBSTACLES = {
 SCOPE = re.compile(r"attention\.gpu_(?P<gpu>\w+)\.tpu_(?P<tpu>\w+)")
 
 
-def kernels(traced: AnyJaxpr, platform: str) -> str:
+def kernels(traced: Jaxpr, platform: str) -> str:
     """Describes the attention of a function. It is empty without a model of jaxdist or a call of cuDNN.
 
     Args:
@@ -50,7 +50,7 @@ def _find_scope(equation: JaxprEqn) -> re.Match[str] | None:
     return SCOPE.search(str(equation.source_info.name_stack))
 
 
-def _choices(jaxpr: AnyJaxpr, platform: str) -> Iterator[str]:
+def _choices(jaxpr: Jaxpr, platform: str) -> Iterator[str]:
     for equation in walk_equations(jaxpr, lambda x: not _find_scope(x)):
         scope = _find_scope(equation)
         if scope:

@@ -12,16 +12,16 @@ from jax.core import ShapedArray
 from jax.extend import source_info_util
 from jax.sharding import PartitionSpec
 
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.table import count_scan_operands, get_primitive_name
 from jaxdist.jaxprs.traversal import list_nested_jaxprs
 
 # Arrays that go into a body, or come out of it, besides its own.
 Extras = dict[Any, Any]
 # `run(number, body, operands, extras)` returns the results of a body, and further ones.
-RunBody = Callable[[int, ClosedJaxpr, Sequence[Any], Extras], tuple[list[Any], Extras]]
+RunBody = Callable[[int, Jaxpr, Sequence[Any], Extras], tuple[list[Any], Extras]]
 
-PLAIN_CALLS = frozenset({"jit", "closed_call", "eval_jaxpr"})
+PLAIN_CALLS = frozenset({"jit", "eval_jaxpr"})
 
 
 def can_replace_bodies(equation: JaxprEqn) -> bool:
@@ -72,7 +72,7 @@ def run_with_bodies(
 
 
 def _call(
-    program: ClosedJaxpr, body: Callable[..., Any], operands: Sequence[Any], extras: Extras
+    program: Jaxpr, body: Callable[..., Any], operands: Sequence[Any], extras: Extras
 ) -> tuple[list[Any], Extras]:
     """A body may begin with `jax.sharding.explicit_axes`, whose mesh the extras have to enter too."""
     first = program.eqns[0] if program.eqns else None

@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import ClosedJaxpr
+from jax.extend.core import Jaxpr
 
 from jaxdist.jaxprs import Atom, JaxprEqn, get_array_type
 from jaxdist.jaxprs.editing import run_scan
@@ -51,7 +51,7 @@ class _Step(NamedTuple):
     operands: list[Operand]
 
 
-def split_constants(program: ClosedJaxpr, constants: list[Any], lines: list[str]) -> Program:
+def split_constants(program: Jaxpr, constants: list[Any], lines: list[str]) -> Program:
     """Separates a jaxpr from its constants, which are appended to `constants`; `lines` describe the rest."""
     numbers = itertools.count()
     steps: list[_Step] = []
@@ -73,7 +73,7 @@ def split_constants(program: ClosedJaxpr, constants: list[Any], lines: list[str]
         steps.append(_Step(equation, bodies, operands))
         return [next(numbers) for _ in equation.outvars]
 
-    input_types = [_describe_type(x) for x in (*program.jaxpr.constvars, *program.jaxpr.invars)]
+    input_types = [_describe_type(x) for x in (*program.constvars, *program.invars)]
     lines.append(f"given {input_types}")
     arguments = [next(numbers) for _ in program.in_avals]
     results = interpret(program, arguments, record_equation, record_constant)
@@ -107,7 +107,7 @@ def _describe_value(value: object) -> str:
     """A string that is equal for equal parameters. Functions appear with their address."""
     if isinstance(value, np.ndarray | jax.Array):
         return f"{value.dtype}{value.shape}{as_numpy(value).tobytes().hex()}"
-    if isinstance(value, ClosedJaxpr) and value.consts:
+    if isinstance(value, Jaxpr) and value.consts:
         return f"{value} at {id(value)}"
     return repr(value)
 

@@ -21,9 +21,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.jaxprs import AnyJaxpr, ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.table import ANY_CALLS, get_primitive_name
-from jaxdist.jaxprs.traversal import close_jaxpr, interpret, is_jaxpr, list_nested_jaxprs
+from jaxdist.jaxprs.traversal import interpret, is_jaxpr, list_nested_jaxprs
 from jaxdist.utils import package_versions
 from jaxdist.utils.keys import as_numpy
 
@@ -95,7 +95,7 @@ def checksum_arrays(arrays: Sequence[Any]) -> str | None:
 
 
 def digest_program(
-    program: ClosedJaxpr,
+    program: Jaxpr,
     constants: Counter[float | str] | None = None,
     operations: set[str] | None = None,
     *,
@@ -137,7 +137,7 @@ class _Digester:
         # Equations on mutable arrays count even if they have no results.
         self.writes: list[str] = []
 
-    def digest_results(self, program: AnyJaxpr, arguments: Sequence[str]) -> list[str]:
+    def digest_results(self, program: Jaxpr, arguments: Sequence[str]) -> list[str]:
         """Computes the digests of a program's results from the digests of its arguments."""
         return interpret(program, arguments, self.digest_equation, self.digest_constant)
 
@@ -192,7 +192,7 @@ class _Digester:
     def describe_param(self, value: Any) -> str:
         """Describes an equation's parameter as a string without memory addresses."""
         if is_jaxpr(value):
-            inputs = close_jaxpr(value).in_avals
+            inputs = value.in_avals
             arguments = [f"argument {index} {_describe_type(x)}" for index, x in enumerate(inputs)]
             return digest_texts(self.digest_results(value, arguments))
         if hasattr(value, "callback_func"):

@@ -1,4 +1,4 @@
-"""Slices, inlines and rebuilds jaxprs, in a way that works from JAX 0.10.2 to 0.12."""
+"""Slices, inlines and rebuilds jaxprs."""
 
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax import lax
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
+from jax.extend.core import Jaxpr, Literal, jaxpr_as_fun
 
 from jaxdist.jaxprs import Atom, JaxprEqn, Var, get_array_type
 from jaxdist.jaxprs.table import (
@@ -30,7 +30,7 @@ class Cut(NamedTuple):
       reads: the indices of these among the arguments of the whole jaxpr.
     """
 
-    program: ClosedJaxpr
+    program: Jaxpr
     reads: list[int]
 
     def __call__(self, arguments: dict[int, jax.Array]) -> list[jax.Array]:
@@ -40,41 +40,38 @@ class Cut(NamedTuple):
         return [jnp.asarray(x) for x in results]
 
 
-def replace_fields(program: ClosedJaxpr, **fields: Any) -> ClosedJaxpr:
+def replace_fields(program: Jaxpr, **fields: Any) -> Jaxpr:
     """A jaxpr with other arguments, results or equations."""
-    debug_info = program.jaxpr.debug_info.with_unknown_names()
-    return ClosedJaxpr(program.jaxpr.replace(**fields, debug_info=debug_info), program.consts)
+    debug_info = program.debug_info.with_unknown_names()
+    return program.replace(**fields, debug_info=debug_info)
 
 
 def expose_variables(
-    program: ClosedJaxpr, variables: Sequence[Var], results: Sequence[Atom] = ()
-) -> ClosedJaxpr:
+    program: Jaxpr, variables: Sequence[Var], results: Sequence[Atom] = ()
+) -> Jaxpr:
     """A jaxpr that takes some variables last instead of computing them, and returns further results."""
-    jaxpr = program.jaxpr
     new_arguments = set(variables)
     return replace_fields(
         program,
-        invars=[*jaxpr.invars, *variables],
-        outvars=[*jaxpr.outvars, *results],
-        eqns=[equation for equation in jaxpr.eqns if new_arguments.isdisjoint(equation.outvars)],
+        invars=[*program.invars, *variables],
+        outvars=[*program.outvars, *results],
+        eqns=[equation for equation in program.eqns if new_arguments.isdisjoint(equation.outvars)],
     )
 
 
-def run_equation(program: ClosedJaxpr, equation: JaxprEqn, operands: Sequence[Any]) -> list[Any]:
+def run_equation(program: Jaxpr, equation: JaxprEqn, operands: Sequence[Any]) -> list[Any]:
     """Evaluates one equation of a jaxpr, in the name scope and the context in which it was traced."""
     arguments = {
         atom: value
         for atom, value in zip(equation.invars, operands, strict=True)
         if not isinstance(atom, Literal)
     }
-    debug_info = program.jaxpr.debug_info.with_unknown_names()
+    debug_info = program.debug_info.with_unknown_names()
     jaxpr = Jaxpr([], list(arguments), equation.outvars, [equation], equation.effects, debug_info)
-    return jaxpr_as_fun(ClosedJaxpr(jaxpr, []))(*arguments.values())
+    return jaxpr_as_fun(jaxpr)(*arguments.values())
 
 
-def run_with_operands(
-    program: ClosedJaxpr, equation: JaxprEqn, operands: Sequence[Any]
-) -> list[Any]:
+def run_with_operands(program: Jaxpr, equation: JaxprEqn, operands: Sequence[Any]) -> list[Any]:
     """`run_equation` with operands that may differ from its literals, or from each other."""
     variables: list[Atom] = [Var(atom.aval) for atom in equation.invars]
     return run_equation(program, equation.replace(invars=variables), operands)
@@ -92,17 +89,17 @@ def list_shapes(atoms: Sequence[Atom]) -> list[jax.ShapeDtypeStruct]:
     return [jax.ShapeDtypeStruct(x.shape, x.dtype, weak_type=x.weak_type) for x in avals]
 
 
-def list_types(program: ClosedJaxpr) -> list[jax.ShapeDtypeStruct]:
+def list_types(program: Jaxpr) -> list[jax.ShapeDtypeStruct]:
     """The types of the arguments of a jaxpr, with their shardings."""
     return [
         jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding, weak_type=x.weak_type)
-        for x in map(get_array_type, program.jaxpr.invars)
+        for x in map(get_array_type, program.invars)
     ]
 
 
 def remove_dead_code(
-    program: ClosedJaxpr, wanted: Sequence[bool] | None = None
-) -> tuple[ClosedJaxpr, list[bool]]:
+    program: Jaxpr, wanted: Sequence[bool] | None = None
+) -> tuple[Jaxpr, list[bool]]:
     """Dead code elimination: a jaxpr with only the wanted results, and which arguments it still takes.
 
     >>> program = jax.make_jaxpr(lambda x, y: (2 * x, x * y))(1.0, 2.0)
@@ -115,19 +112,16 @@ def remove_dead_code(
     dce_jaxpr = compat.dce_jaxpr()
     if dce_jaxpr is None:
         return _remove_dead_equations(program, wanted)
-    jaxpr, needed = dce_jaxpr(program.jaxpr, list(wanted))
-    return ClosedJaxpr(jaxpr, program.consts), needed
+    jaxpr, needed = dce_jaxpr(program, list(wanted))
+    return jaxpr.with_consts(program.consts), needed
 
 
-def _remove_dead_equations(
-    program: ClosedJaxpr, wanted: Sequence[bool]
-) -> tuple[ClosedJaxpr, list[bool]]:
+def _remove_dead_equations(program: Jaxpr, wanted: Sequence[bool]) -> tuple[Jaxpr, list[bool]]:
     """Dead code elimination that looks inside of `jax.jit`, and keeps or drops other equations whole."""
-    jaxpr = program.jaxpr
-    results = list(compress(jaxpr.outvars, wanted))
+    results = list(compress(program.outvars, wanted))
     live = {x for x in results if not isinstance(x, Literal)}
     equations = []
-    for equation in reversed(jaxpr.eqns):
+    for equation in reversed(program.eqns):
         if not equation.effects and live.isdisjoint(equation.outvars):
             continue
         if equation.primitive.name == "jit":
@@ -136,8 +130,8 @@ def _remove_dead_equations(
         live.update(x for x in equation.invars if not isinstance(x, Literal))
     equations.reverse()
 
-    needed = [x in live for x in jaxpr.invars]
-    arguments = list(compress(jaxpr.invars, needed))
+    needed = [x in live for x in program.invars]
+    arguments = list(compress(program.invars, needed))
     return replace_fields(program, invars=arguments, outvars=results, eqns=equations), needed
 
 
@@ -156,11 +150,10 @@ def _remove_dead_results(equation: JaxprEqn, wanted: Sequence[bool]) -> JaxprEqn
     )
 
 
-def replace_equations(program: Any, change: Callable[[Sequence[JaxprEqn]], list[JaxprEqn]]) -> Any:
-    """Replaces the equations of a jaxpr, closed or not, by `change(equations)`."""
-    inner = getattr(program, "jaxpr", program)
-    if inner is not program:  # Before JAX 0.11, a ClosedJaxpr wraps a Jaxpr.
-        return program.replace(jaxpr=replace_equations(inner, change))
+def replace_equations(
+    program: Jaxpr, change: Callable[[Sequence[JaxprEqn]], list[JaxprEqn]]
+) -> Jaxpr:
+    """Replaces the equations of a jaxpr by `change(equations)`."""
     return program.replace(eqns=change(program.eqns))
 
 
@@ -180,7 +173,7 @@ def map_equations(program: Any, change: Callable[[JaxprEqn], list[JaxprEqn]]) ->
     return replace_equations(program, lambda block: [y for x in block for y in change(enter(x))])
 
 
-def remove_prints(program: ClosedJaxpr) -> ClosedJaxpr:
+def remove_prints(program: Jaxpr) -> Jaxpr:
     """A jaxpr without the callbacks that return nothing, which dead code elimination keeps."""
 
     def is_print(equation: JaxprEqn) -> bool:
@@ -191,14 +184,13 @@ def remove_prints(program: ClosedJaxpr) -> ClosedJaxpr:
     return map_equations(program, lambda x: [] if is_print(x) else [x])
 
 
-def make_slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
+def make_slicer(program: Jaxpr) -> Callable[[Sequence[int]], Cut]:
     """Returns `cut(results)`, which slices the jaxpr in time proportional to the slice, not to the whole."""
-    jaxpr = program.jaxpr
-    producers = {x: index for index, equation in enumerate(jaxpr.eqns) for x in equation.outvars}
-    positions = {x: index for index, x in enumerate(jaxpr.invars)}
+    producers = {x: index for index, equation in enumerate(program.eqns) for x in equation.outvars}
+    positions = {x: index for index, x in enumerate(program.invars)}
 
     def cut(results: Sequence[int]) -> Cut:
-        outvars = [jaxpr.outvars[index] for index in sorted(results)]
+        outvars = [program.outvars[index] for index in sorted(results)]
         needed_equations: set[int] = set()
         needed_arguments: set[int] = set()
         pending = list(outvars)
@@ -210,14 +202,14 @@ def make_slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
                 needed_arguments.add(positions[atom])
             elif atom in producers and producers[atom] not in needed_equations:
                 needed_equations.add(producers[atom])
-                pending += jaxpr.eqns[producers[atom]].invars
+                pending += program.eqns[producers[atom]].invars
 
         reads = sorted(needed_arguments)
         sliced = replace_fields(
             program,
-            invars=[jaxpr.invars[index] for index in reads],
+            invars=[program.invars[index] for index in reads],
             outvars=outvars,
-            eqns=[jaxpr.eqns[index] for index in sorted(needed_equations)],
+            eqns=[program.eqns[index] for index in sorted(needed_equations)],
         )
         # A call in the slice may still compute results that only the rest of the jaxpr needs.
         sliced, is_read = remove_dead_code(sliced)
@@ -226,7 +218,7 @@ def make_slicer(program: ClosedJaxpr) -> Callable[[Sequence[int]], Cut]:
     return cut
 
 
-def inline_calls(program: ClosedJaxpr, is_chosen: Callable[[JaxprEqn], bool]) -> ClosedJaxpr:
+def inline_calls(program: Jaxpr, is_chosen: Callable[[JaxprEqn], bool]) -> Jaxpr:
     """Inlines all calls of a jaxpr, and deduplicates equal operations on scalars.
 
     Conditionals for which `is_chosen(equation)` is true compute all their branches, and select the results.
@@ -234,7 +226,7 @@ def inline_calls(program: ClosedJaxpr, is_chosen: Callable[[JaxprEqn], bool]) ->
     # The operands are kept with each result, so that no other object gets their ids.
     scalar_results: dict[tuple[Any, ...], tuple[Any, list[Any]]] = {}
 
-    def run(body: ClosedJaxpr, *arguments: Any) -> list[Any]:
+    def run(body: Jaxpr, *arguments: Any) -> list[Any]:
         return interpret(body, arguments, apply, lambda value, _: value)
 
     def apply(equation: JaxprEqn, operands: list[Any]) -> Sequence[Any]:
@@ -259,7 +251,7 @@ def inline_calls(program: ClosedJaxpr, is_chosen: Callable[[JaxprEqn], bool]) ->
         result, _ = scalar_results[key]
         return [result]
 
-    shapes = list_shapes(program.jaxpr.invars)
+    shapes = list_shapes(program.invars)
     return jax.make_jaxpr(lambda *arguments: run(program, *arguments))(*shapes)
 
 

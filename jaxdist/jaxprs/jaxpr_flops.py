@@ -6,14 +6,14 @@ from typing import Any
 
 import numpy as np
 
-from jaxdist.jaxprs import AnyJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.traversal import list_nested_jaxprs, walk_equations
 
 # JAX's name scope for what `jax.checkpoint` recomputes.
 REPEATED = "rematted_computation"
 
 
-def flops(traced: AnyJaxpr) -> int:
+def flops(traced: Jaxpr) -> int:
     """The floating-point operations of matrix products and convolutions; a multiply-add counts as two.
 
     The body of a scan counts once per iteration. Of a conditional, only the most expensive branch counts.

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.editing import run_equation
 from jaxdist.jaxprs.questions import JAX_FOLDER, OWN_FOLDER
 from jaxdist.jaxprs.table import CALLS, HOST_CALLS, get_primitive_name
@@ -43,7 +43,7 @@ def track_argument(array: Any, name: str) -> Tracked:
     return Tracked(array, f"{name} holds {_format_value(array, index)}{position}")
 
 
-def run_tracked(program: ClosedJaxpr, arguments: Sequence[Tracked]) -> list[Tracked]:
+def run_tracked(program: Jaxpr, arguments: Sequence[Tracked]) -> list[Tracked]:
     """Evaluates a jaxpr, without its prints, and returns each result with its origin."""
     return interpret(program, arguments, partial(_apply, program), lambda x, _: Tracked(x))
 
@@ -60,7 +60,7 @@ def find_non_finite(array: Any) -> tuple[int, ...] | None:
     return tuple(map(int, np.unravel_index(np.argmax(is_wanted), values.shape)))
 
 
-def _apply(program: ClosedJaxpr, equation: JaxprEqn, operands: list[Tracked]) -> list[Tracked]:
+def _apply(program: Jaxpr, equation: JaxprEqn, operands: list[Tracked]) -> list[Tracked]:
     name = get_primitive_name(equation)
     if name in HOST_CALLS and not equation.outvars:
         return []

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from jax.extend import source_info_util
 
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.table import REARRANGEMENTS, get_primitive_name
 
 
@@ -22,9 +22,7 @@ class Partner(NamedTuple):
     position: int | None
 
 
-def pair_equations(
-    program: ClosedJaxpr, other: ClosedJaxpr | None
-) -> list[tuple[JaxprEqn, Partner | None]]:
+def pair_equations(program: Jaxpr, other: Jaxpr | None) -> list[tuple[JaxprEqn, Partner | None]]:
     """Each equation of a jaxpr with its partner in the other one, if it has any.
 
     JAX leaves out broadcasts and reshapes that change nothing, so these may be in one trace only. If the

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from jaxdist.jaxprs import AnyJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.table import DRAWS, HOST_CALLS, KERNELS, get_primitive_name, is_known
 from jaxdist.jaxprs.traversal import list_nested_jaxprs, walk_equations
 
@@ -33,7 +33,7 @@ def _has_derivative(equation: JaxprEqn) -> bool:
 
 
 def contains(
-    program: AnyJaxpr,
+    program: Jaxpr,
     matches: Callable[[JaxprEqn], object],
     may_hide: Callable[[JaxprEqn], object] = _has_derivative,
 ) -> Answer:
@@ -49,7 +49,7 @@ def contains(
     return Answer.NO
 
 
-def has_nonlinear_gradient(program: AnyJaxpr) -> Answer:
+def has_nonlinear_gradient(program: Jaxpr) -> Answer:
     """Whether the gradient of a mean of this loss over workers can differ from the mean of their gradients.
 
     A `jax.custom_vjp` may clip or quantize what it is given. In dtypes with less range than float32, the
@@ -69,29 +69,29 @@ def _has_less_range_than_float32(dtype: jnp.dtype) -> bool:
     return is_floating and jnp.finfo(dtype).minexp > jnp.finfo(jnp.float32).minexp
 
 
-def has_custom_derivative(program: AnyJaxpr, trusted: str = JAX_FOLDER) -> Answer:
+def has_custom_derivative(program: Jaxpr, trusted: str = JAX_FOLDER) -> Answer:
     """Whether a jaxpr has a custom derivative from outside JAX and the `trusted` folder."""
 
     def is_custom(equation: JaxprEqn) -> bool:
         if not get_primitive_name(equation).startswith(("custom_vjp", "custom_jvp")):
             return False
-        files = (str(body.jaxpr.debug_info.func_filename) for body in list_nested_jaxprs(equation))
+        files = (str(body.debug_info.func_filename) for body in list_nested_jaxprs(equation))
         return not all(file.startswith((JAX_FOLDER, trusted)) for file in files)
 
     return contains(program, is_custom)
 
 
-def calls_host(program: AnyJaxpr) -> Answer:
+def calls_host(program: Jaxpr) -> Answer:
     """Whether a jaxpr has a callback or prints."""
     return contains(program, lambda x: get_primitive_name(x) in HOST_CALLS, lambda x: x.effects)
 
 
-def draws_numbers(program: AnyJaxpr) -> bool:
+def draws_numbers(program: Jaxpr) -> bool:
     """Whether a jaxpr is known to draw random numbers."""
     return any(get_primitive_name(equation) in DRAWS for equation in walk_equations(program))
 
 
-def multiplies_float16(program: AnyJaxpr) -> bool:
+def multiplies_float16(program: Jaxpr) -> bool:
     """Whether a jaxpr has a product with a factor in float16."""
     products = ("dot_general", "conv_general_dilated", "ragged_dot", "mul", *KERNELS)
     return any(
@@ -102,7 +102,7 @@ def multiplies_float16(program: AnyJaxpr) -> bool:
     )
 
 
-def has_unbounded_time(program: AnyJaxpr) -> Answer:
+def has_unbounded_time(program: Jaxpr) -> Answer:
     """Whether the duration of a jaxpr does not follow from its shapes."""
     return contains(
         program, lambda x: get_primitive_name(x) in ("while", "pure_callback", "io_callback")

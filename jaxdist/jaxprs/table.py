@@ -1,4 +1,4 @@
-"""What jaxdist knows about the primitives of JAX, from version 0.10.2 to 0.12."""
+"""What jaxdist knows about the primitives of JAX."""
 
 import functools
 from collections.abc import Mapping
@@ -8,15 +8,15 @@ import jax
 from jax import lax
 from jax.extend.core import Primitive
 
-from jaxdist.jaxprs import AnyJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type
 
 
 def _split_names(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-# These call one jaxpr with their operands. JAX 0.12 has `eval_jaxpr` in place of `closed_call`.
-CALLS = _split_names("jit closed_call eval_jaxpr remat2 custom_jvp_call custom_vjp_call")
+# These call one jaxpr with their operands.
+CALLS = _split_names("jit eval_jaxpr remat2 custom_jvp_call custom_vjp_call")
 # The last two are plain calls only on one device, and after the workers have been mapped.
 ANY_CALLS = CALLS | {"shard_map", "custom_vmap_call"}
 CONTROL_FLOW = _split_names("cond scan while")
@@ -78,7 +78,7 @@ def get_primitive_name(equation: JaxprEqn) -> str:
     return plain_name
 
 
-def find_hidden_body(equation: JaxprEqn) -> AnyJaxpr | None:
+def find_hidden_body(equation: JaxprEqn) -> Jaxpr | None:
     """The jaxpr that an upgraded primitive calls with its operands; None if there is none."""
     operation = equation.params.get("_prim")
     traced = getattr(operation, "traced", operation)
@@ -145,7 +145,7 @@ def _commutes_with_vmap(
 
 def count_scan_operands(params: Mapping[str, Any]) -> tuple[int, int]:
     """The numbers of constant and of carried operands, from the parameters of a scan."""
-    if "num_carry" in params:
+    if "num_carry" in params:  # A stored readout has this form.
         return params["num_consts"], params["num_carry"]
-    constants, carry, _ = params["ft_in"].unpack()  # This is the form since JAX 0.11.
+    constants, carry, _ = params["ft_in"].unpack()
     return len(constants), len(carry)

@@ -8,7 +8,7 @@ import jax
 import jax.numpy as jnp
 from jax.core import ShapedArray
 
-from jaxdist.jaxprs import Atom, ClosedJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Atom, Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.bodies import list_stacked_axes, run_with_bodies
 from jaxdist.jaxprs.editing import run_equation, run_with_operands
 from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs
@@ -30,16 +30,16 @@ def _give_type(x: jax.Array, aval: ShapedArray) -> jax.Array:
         return jax.sharding.reshard(x, aval.sharding.spec)
 
 
-def get_tapped_type(program: ClosedJaxpr, tap: Tap) -> ShapedArray:
+def get_tapped_type(program: Jaxpr, tap: Tap) -> ShapedArray:
     """The type of the operand at a tap, where it is used."""
     index, position, *inner = tap
     if inner:
         return get_tapped_type(list_nested_jaxprs(program.eqns[index])[position], tuple(inner))
-    atoms = program.jaxpr.outvars if index == RESULTS else program.eqns[index].invars
+    atoms = program.outvars if index == RESULTS else program.eqns[index].invars
     return get_array_type(atoms[position])
 
 
-def get_tapped_shape(program: ClosedJaxpr, tap: Tap) -> jax.ShapeDtypeStruct:
+def get_tapped_shape(program: Jaxpr, tap: Tap) -> jax.ShapeDtypeStruct:
     """The shape in which `run_tapped` takes or returns the operand at a tap."""
     aval = get_tapped_type(program, tap)
     leading = []
@@ -50,7 +50,7 @@ def get_tapped_shape(program: ClosedJaxpr, tap: Tap) -> jax.ShapeDtypeStruct:
 
 
 def run_tapped(
-    program: ClosedJaxpr,
+    program: Jaxpr,
     arguments: Sequence[Any],
     given: Mapping[Tap, Any],
     wanted: Collection[Tap],
@@ -67,9 +67,7 @@ def run_tapped(
     (10.0, 2.0)
     """
 
-    def run(
-        body: ClosedJaxpr, path: Tap, inputs: Sequence[Any], given: Mapping[Tap, Any]
-    ) -> Tapped:
+    def run(body: Jaxpr, path: Tap, inputs: Sequence[Any], given: Mapping[Tap, Any]) -> Tapped:
         taps = [tap for tap in {*given, *wanted} if tap[: len(path)] == path != tap]
         tapped_equations = {tap[len(path)] for tap in taps}
         indices = itertools.count()
@@ -93,7 +91,7 @@ def run_tapped(
             if not inner:
                 return run_with_operands(body, equation, operands)
 
-            def run_body(number: int, nested: ClosedJaxpr, inputs: Any, given: Any) -> Tapped:
+            def run_body(number: int, nested: Jaxpr, inputs: Any, given: Any) -> Tapped:
                 return run(nested, (*place, number), inputs, given)
 
             def run_bodies(operands: list[Any], further: Mapping[Tap, Any]) -> Tapped:
@@ -106,7 +104,7 @@ def run_tapped(
             return results
 
         results = interpret(body, inputs, apply, lambda value, _: value)
-        tap_operands((*path, RESULTS), body.jaxpr.outvars, results)
+        tap_operands((*path, RESULTS), body.outvars, results)
         return results, found
 
     return run(program, (), arguments, given)

@@ -4,18 +4,18 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeGuard
 
 import jax
-from jax.extend.core import ClosedJaxpr, Jaxpr, Literal, jaxpr_as_fun
+from jax.extend.core import Jaxpr, Literal, jaxpr_as_fun
 
-from jaxdist.jaxprs import AnyJaxpr, Atom, JaxprEqn, Var
+from jaxdist.jaxprs import Atom, JaxprEqn, Var
 from jaxdist.jaxprs.table import ANY_CALLS, CONTROL_FLOW, find_hidden_body, get_primitive_name
 
 # `apply(equation, operands)` computes what an interpreter knows about the results of an equation.
 Apply = Callable[[JaxprEqn, list[Any]], Any]
 
 
-def is_jaxpr(value: object) -> TypeGuard[AnyJaxpr]:
-    """Whether a value is a jaxpr, closed or not."""
-    return isinstance(value, ClosedJaxpr | Jaxpr)
+def is_jaxpr(value: object) -> TypeGuard[Jaxpr]:
+    """Whether a value is a jaxpr."""
+    return isinstance(value, Jaxpr)
 
 
 def is_literal(operand: Atom) -> bool:
@@ -23,23 +23,16 @@ def is_literal(operand: Atom) -> bool:
     return isinstance(operand, Literal)
 
 
-def close_jaxpr(program: AnyJaxpr) -> ClosedJaxpr:
-    """A jaxpr with its constants. Before JAX 0.11 that is another type."""
-    return program if isinstance(program, ClosedJaxpr) else ClosedJaxpr(program, ())
-
-
-def list_nested_jaxprs(equation: JaxprEqn) -> list[ClosedJaxpr]:
+def list_nested_jaxprs(equation: JaxprEqn) -> list[Jaxpr]:
     """All jaxprs that an equation holds, whatever its primitive."""
     programs = []
     for param in (*equation.params.values(), find_hidden_body(equation)):
         values = param if isinstance(param, tuple | list) else [param]
-        programs += [close_jaxpr(value) for value in values if is_jaxpr(value)]
+        programs += filter(is_jaxpr, values)
     return programs
 
 
-def list_bodies(
-    equation: JaxprEqn, operands: Sequence[Any]
-) -> list[tuple[ClosedJaxpr, Sequence[Any]]]:
+def list_bodies(equation: JaxprEqn, operands: Sequence[Any]) -> list[tuple[Jaxpr, Sequence[Any]]]:
     """The jaxprs of a call, a conditional or a loop, each with the operands that it gets first."""
     name = get_primitive_name(equation)
     params = equation.params
@@ -60,7 +53,7 @@ def list_bodies(
 
 
 def walk_equations(
-    program: AnyJaxpr, enters: Callable[[JaxprEqn], object] | None = lambda _: True
+    program: Jaxpr, enters: Callable[[JaxprEqn], object] | None = lambda _: True
 ) -> Iterator[JaxprEqn]:
     """The equations of a jaxpr, and those inside each one that it `enters`; None enters none."""
     for equation in program.eqns:
@@ -71,7 +64,7 @@ def walk_equations(
 
 
 def interpret(
-    program: AnyJaxpr, arguments: Iterable[Any], apply: Apply, constant: Callable[[Any, Any], Any]
+    program: Jaxpr, arguments: Iterable[Any], apply: Apply, constant: Callable[[Any, Any], Any]
 ) -> list[Any]:
     """Computes a value for each result of a jaxpr from a value for each of its arguments.
 
@@ -82,24 +75,22 @@ def interpret(
     >>> interpret(jax.make_jaxpr(lambda x: -x * 2)(1), ["x"], text, lambda x, _: str(int(x)))
     ['mul(neg(x), 2)']
     """
-    jaxpr: Any = getattr(program, "jaxpr", program)
-    consts = getattr(program, "consts", ())
     values: dict[Var, Any] = {}
-    for variable, array in zip(jaxpr.constvars, consts, strict=True):
+    for variable, array in zip(program.constvars, program.consts, strict=True):
         values[variable] = constant(array, variable.aval)
-    values.update(zip(jaxpr.invars, arguments, strict=True))
+    values.update(zip(program.invars, arguments, strict=True))
 
     def read(atoms: Sequence[Atom]) -> list[Any]:
         return [constant(x.val, x.aval) if isinstance(x, Literal) else values[x] for x in atoms]
 
-    for equation in jaxpr.eqns:
+    for equation in program.eqns:
         results = apply(equation, read(equation.invars))
         values.update(zip(equation.outvars, results, strict=True))
-    return read(jaxpr.outvars)
+    return read(program.outvars)
 
 
 def propagate(
-    program: AnyJaxpr,
+    program: Jaxpr,
     arguments: Iterable[Any],
     transfer: Apply,
     *,
@@ -122,19 +113,19 @@ def propagate(
             return [join(alternatives) for alternatives in zip(*results_by_body, strict=True)]
         return results_by_body[-1]  # The condition of a loop comes before its body.
 
-    def run(body: AnyJaxpr, inputs: Iterable[Any]) -> list[Any]:
+    def run(body: Jaxpr, inputs: Iterable[Any]) -> list[Any]:
         return interpret(body, inputs, apply, lambda *_: empty)
 
     return run(program, arguments)
 
 
-def find_read_variables(program: ClosedJaxpr) -> set[Var]:
+def find_read_variables(program: Jaxpr) -> set[Var]:
     """The variables that a jaxpr passes to an equation or returns."""
     operands = (x for equation in program.eqns for x in equation.invars)
-    return {x for x in (*operands, *program.jaxpr.outvars) if not isinstance(x, Literal)}
+    return {x for x in (*operands, *program.outvars) if not isinstance(x, Literal)}
 
 
-def walk_constants(*programs: ClosedJaxpr) -> Iterator[Any]:
+def walk_constants(*programs: Jaxpr) -> Iterator[Any]:
     """The constants and literal operands of jaxprs, at any depth."""
     for program in programs:
         yield from program.consts
@@ -143,12 +134,12 @@ def walk_constants(*programs: ClosedJaxpr) -> Iterator[Any]:
             yield from walk_constants(*list_nested_jaxprs(equation))
 
 
-def call_traced(program: ClosedJaxpr, result: Any, *args: Any) -> Any:
+def call_traced(program: Jaxpr, result: Any, *args: Any) -> Any:
     """Calls a jaxpr with the leaves of pytrees, and returns a pytree like `result`."""
     return call_flat(program, jax.tree.structure(result), *args)
 
 
-def trace_flat(function: Callable[..., Any], *args: Any, **options: Any) -> tuple[ClosedJaxpr, Any]:
+def trace_flat(function: Callable[..., Any], *args: Any, **options: Any) -> tuple[Jaxpr, Any]:
     """`jax.make_jaxpr` with the structure of the result. JAX sees only leaves, which is much faster."""
     leaves, structure = jax.tree.flatten(args)
     structures = []
@@ -161,7 +152,7 @@ def trace_flat(function: Callable[..., Any], *args: Any, **options: Any) -> tupl
     return jax.make_jaxpr(flat_function, **options)(*leaves), structures[0]
 
 
-def call_flat(program: ClosedJaxpr, structure: Any, *args: Any) -> Any:
+def call_flat(program: Jaxpr, structure: Any, *args: Any) -> Any:
     """Calls a result of `trace_flat`."""
     return structure.unflatten(jaxpr_as_fun(program)(*jax.tree.leaves(args)))
 
@@ -171,7 +162,7 @@ Sources = frozenset[int] | None
 
 
 def find_uses(
-    program: AnyJaxpr, arguments: Sequence[Sources]
+    program: Jaxpr, arguments: Sequence[Sources]
 ) -> list[tuple[JaxprEqn, frozenset[int]]]:
     """The equations whose first operand has sources, with them. Of a subtraction, both operands count."""
     uses = []
@@ -190,7 +181,7 @@ def find_uses(
             return results_by_body[0]
         return [all_sources] * len(equation.outvars)
 
-    def run(body: AnyJaxpr, inputs: Sequence[Sources]) -> list[Sources]:
+    def run(body: Jaxpr, inputs: Sequence[Sources]) -> list[Sources]:
         return interpret(body, inputs, apply, lambda *_: frozenset())
 
     run(program, arguments)

@@ -7,7 +7,7 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist.jaxprs import Atom, ClosedJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Atom, Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.bodies import PLAIN_CALLS, can_replace_bodies, run_with_bodies
 from jaxdist.jaxprs.editing import run_equation
 from jaxdist.jaxprs.table import OF_ANY_DTYPE, PLACEMENTS, count_scan_operands, get_primitive_name
@@ -30,7 +30,7 @@ class Value(NamedTuple):
     is_table: bool = False
 
 
-def run_wide(program: ClosedJaxpr, arguments: Sequence[Value]) -> list[Value]:
+def run_wide(program: Jaxpr, arguments: Sequence[Value]) -> list[Value]:
     """The results of a jaxpr.
 
     A wide array stays wide until it meets an array that is neither wide nor constant. Single numbers are
@@ -51,7 +51,9 @@ def run_wide(program: ClosedJaxpr, arguments: Sequence[Value]) -> list[Value]:
         if has_wide_operand and _stays_wide(equation, operands):
             return _apply_widely(equation, operands)
 
-        results = run_equation(program, equation, [*map(round_to, operands, equation.invars)])
+        results = run_equation(
+            program, equation, [*map(round_to, operands, equation.invars, strict=True)]
+        )
         is_constant = all(x.is_constant for x in operands)
         return [Value(x, is_constant=is_constant) for x in results]
 
@@ -78,7 +80,7 @@ def _narrows_number(equation: JaxprEqn) -> bool:
     return operand.size == 1 and not operand.weak_type and operand.dtype.itemsize >= 4
 
 
-def has_narrow_number(program: ClosedJaxpr) -> bool:
+def has_narrow_number(program: Jaxpr) -> bool:
     """Whether a jaxpr rounds a single number to 16 bits."""
     return any(map(_narrows_number, walk_equations(program, _is_call)))
 
@@ -175,16 +177,16 @@ def _enter(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
     inputs = operands[1:] if name == "cond" else operands
     described: list[Value] = []
 
-    def run_body(_: int, body: ClosedJaxpr, arrays: Sequence[Any], extras: Any) -> Any:
-        results = run_wide(body, [*map(_with_array, inputs, arrays)])
+    def run_body(_: int, body: Jaxpr, arrays: Sequence[Any], extras: Any) -> Any:
+        results = run_wide(body, [*map(_with_array, inputs, arrays, strict=True)])
         described[:] = results
         if is_call:
             return [x.array for x in results], {}
-        return [*map(round_to, results, body.jaxpr.outvars)], {}
+        return [*map(round_to, results, body.outvars, strict=True)], {}
 
     results, _ = run_with_bodies(equation, [x.array for x in operands], run_body, {}, {})
     make_value: Callable[..., Value] = _with_array if is_call else lambda _, array: Value(array)
-    return [*map(make_value, described, results)]
+    return [*map(make_value, described, results, strict=True)]
 
 
 def _with_array(value: Value, array: Any) -> Value:

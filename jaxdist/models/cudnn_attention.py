@@ -28,8 +28,8 @@ _is_without_device = contextvars.ContextVar("is_without_device", default=False)
 
 @contextlib.contextmanager
 def without_device() -> Iterator[None]:
-    """Traces for a GPU that is only described. After JAX 0.10, XLA needs a real one for the kernel."""
-    token = _is_without_device.set(jax.__version_info__ >= (0, 11))
+    """Traces for a GPU that is only described. XLA needs a real one for the kernel."""
+    token = _is_without_device.set(True)
     try:
         yield
     finally:
@@ -62,10 +62,10 @@ def obstacle(*given: jax.Array) -> str:
         return "no_device"
     try:
         _trace(_masked, *given)
-    except (NotImplementedError, ValueError):
+    except NotImplementedError, ValueError:
         return "shape"
     # The second error comes from a CUDA plugin that is installed without cuDNN.
-    except (RuntimeError, SystemError):
+    except RuntimeError, SystemError:
         return "no_cudnn"
     return ""
 
@@ -134,14 +134,11 @@ def _packed(
     query: jax.Array, key: jax.Array, value: jax.Array, segments: jax.Array, *, causal: bool
 ) -> jax.Array:
     cudnn = compat.cudnn_attention()
-    _, length, heads, size = query.shape
+    _, length, _, size = query.shape
     starts = _starts(segments, _slots(query))
     is_used = starts < length
     offsets = jnp.where(is_used, starts, -1)
     lengths = jnp.where(is_used[:, :-1], jnp.diff(starts), -1)
-    # JAX 0.10 multiplies the offsets of the keys by the heads of the queries. With fewer heads cuDNN would
-    # silently read the wrong keys.
-    key, value = (jnp.repeat(x, heads // x.shape[2], axis=2) for x in (key, value))
     return cudnn.dot_product_attention(
         query,
         key,

@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Generic, Literal
+from typing import Any, Literal
 
 import jax
 from jax.sharding import Mesh
@@ -41,7 +41,7 @@ from jaxdist.run.writers.tensorboard import where_installed
 from jaxdist.sites.settings import Joint
 from jaxdist.storage import metric_records
 from jaxdist.tasks.base import Task
-from jaxdist.type_aliases import ModelT, Schedule
+from jaxdist.type_aliases import Schedule
 from jaxdist.utils import any_mesh
 from jaxdist.utils.arguments import check_count, check_period, check_seed, is_count
 
@@ -49,7 +49,7 @@ DEFAULT_EXECUTION, DEFAULT_KEEP = Execution(), Keep()
 
 
 @dataclass(frozen=True, kw_only=True)
-class Experiment(Generic[ModelT]):
+class Experiment[ModelT = Any]:
     """The complete definition of a run.
 
     Args:

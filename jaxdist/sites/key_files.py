@@ -180,7 +180,7 @@ def _parse_public_key(text: str) -> "Ed25519PublicKey | None":
 
     try:
         public_key: Any = serialization.load_ssh_public_key(text.encode())
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return None
     return public_key if isinstance(public_key, ed25519.Ed25519PublicKey) else None
 
@@ -228,7 +228,7 @@ def _read_private_key(file: File, flag: str) -> "Ed25519PrivateKey":
     text = sealing.read_text(home.expand_home(os.fspath(file)), advice=advice)
     try:
         key: Any = serialization.load_ssh_private_key(text.encode(), password=None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         key = None
     if not isinstance(key, ed25519.Ed25519PrivateKey):
         raise Refused(f"{file} holds no private Ed25519 key without a passphrase: {advice}")

@@ -71,7 +71,7 @@ def read(folder: Path) -> Arrays:
             name: np.asarray(np.load(folder / file, mmap_mode="r", allow_pickle=False))
             for name, (file, *_) in record.items()
         }
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return {}
 
 

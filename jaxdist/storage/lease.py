@@ -247,7 +247,7 @@ def _read_lock(file: Path) -> dict[str, Any]:
     """The content of a lock; empty if there is none, or if it is not a JSON object."""
     try:
         lock = limits.parsed_json(paths.read(file)[:MAX_LOCK_BYTES], file)
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
     return lock if isinstance(lock, dict) else {}
 
@@ -262,6 +262,6 @@ def _may_be_running(pid: Any) -> bool:
         os.kill(int(pid), 0)
     except ProcessLookupError:
         return False
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         return True
     return True

@@ -115,7 +115,7 @@ def read_digest(path: Path) -> str:
     """Identifies the content of a step, also after a move or a copy; empty if the step does not exist."""
     try:
         content = paths.read(path / MANIFEST)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
     return hashlib.sha256(content).hexdigest()[:16]
 
@@ -220,7 +220,7 @@ def read_extra(path: Path) -> dict[str, Any]:
     """
     try:
         metadata = json.loads(read_listed(path, "about/metadata"))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return {}
     except OSError as error:
         if error.errno != errno.ESTALE:  # NFS reports this if another host removes an open file.

@@ -303,7 +303,7 @@ def parse_record(text: bytes) -> dict[str, Any] | None:
     try:
         json_text = text.decode("utf-8").strip()
         record, end = DECODER.raw_decode(json_text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
     if end < len(json_text) or not isinstance(record, dict) or not record.keys() >= REQUIRED:

@@ -16,14 +16,11 @@ import stat
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import atomic, path_parsing, retries, time_limits
 from jaxdist.utils import compat
-
-Rest = ParamSpec("Rest")
-Result = TypeVar("Result")
 
 UNSUPPORTED_PATH_PARTS = {
     "\\": "a backslash, which the writer of checkpoints takes for a slash",
@@ -113,7 +110,7 @@ def _may_fail(path: Path) -> bool:
     return is_remote(path) and not _is_local_disk(get_file_system(path))
 
 
-def retry_requests(
+def retry_requests[**Rest, Result](
     function: Callable[Concatenate[Path, Rest], Result],
 ) -> Callable[Concatenate[Path, Rest], Result]:
     """Decorates a function whose first argument is a path; see `retries.add_retries`."""
@@ -161,7 +158,7 @@ def entries(folder: Path) -> dict[Path, Callable[[], bool]]:
         if fs is None:
             return {path: path.is_dir for path in folder.iterdir()}
         listing = fs.ls(_strip_scheme(folder), detail=True)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
 
     root = _strip_scheme(folder).strip("/")
@@ -220,7 +217,7 @@ def _read_remote_type(path: Path) -> str:
     """
     try:
         return get_file_system(path).info(_strip_scheme(path))["type"]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
 
 

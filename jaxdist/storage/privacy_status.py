@@ -22,7 +22,7 @@ def read(folder: Path) -> dict[str, Any]:
         format_statement(status)
     except FileNotFoundError:
         return {}
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise Refused(f"{folder / STATUS_FILE} is damaged; remove it, or resume the run") from None
     return {PRIVACY: status}
 

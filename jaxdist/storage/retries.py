@@ -8,13 +8,10 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 from jaxdist.errors import NoRoom
 from jaxdist.utils import error_texts
-
-Rest = ParamSpec("Rest")
-Result = TypeVar("Result")
 
 # How long a request is repeated; a thread may set its own value. Shorter than the stall timeout of a run.
 SECONDS = contextvars.ContextVar("seconds", default=300.0)
@@ -56,7 +53,7 @@ def _check_clock(error: Exception) -> None:
         ) from None
 
 
-def add_retries(
+def add_retries[**Rest, Result](
     may_fail: Callable[[Path], bool], function: Callable[Concatenate[Path, Rest], Result]
 ) -> Callable[Concatenate[Path, Rest], Result]:
     """Wraps an idempotent function so that it is retried with exponential backoff after an error.

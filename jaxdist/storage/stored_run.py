@@ -46,7 +46,7 @@ class StoredRun:
     record: dict[str, Any]
 
     @classmethod
-    def read(cls, folder: Path, *, near: Any = None) -> "StoredRun":
+    def read(cls, folder: Path, *, near: Any = None) -> StoredRun:
         """Reads the run in a folder; for `near` see `redact_paths.unredact`.
 
         Raises:
@@ -60,7 +60,7 @@ class StoredRun:
         return cls(folder, _upgrade_record(record))
 
     @classmethod
-    def observe(cls, folder: Path) -> "StoredRun":
+    def observe(cls, folder: Path) -> StoredRun:
         """Reads any folder, for someone who only looks at it. A missing or damaged record is empty."""
         try:
             return cls(folder, _upgrade_record(_parse_record(folder, None)))
@@ -248,7 +248,7 @@ def _parse_record(folder: Path, near: Any) -> dict[str, Any]:
             return redact_paths.unredact(record, near=[folder, near])
     except NoRoom:
         raise
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         raise Refused(f"{folder} is not a run: expected a folder with {RECORD}") from None
     raise Refused(f"{file} was not written by jaxdist")
 

@@ -7,13 +7,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, BinaryIO, TypeVar, cast
+from typing import Any, BinaryIO, cast
 
 from jaxdist.errors import NoRoom, Refused
 from jaxdist.storage import atomic, path_parsing, paths, scratch, time_limits
 from jaxdist.storage.file_versions import FileVersion, check_unchanged
-
-Item = TypeVar("Item")
 
 # One connection seldom fills a link. Each may hold 100 MB of a file in memory.
 FILES_AT_ONCE = 4
@@ -131,7 +129,7 @@ def call_concurrently(*functions: Callable[[], Any]) -> list[Any]:
     return results
 
 
-def for_each(
+def for_each[Item](
     function: Callable[[Item], object], items: Iterable[Item], *, at_once: int = FILES_AT_ONCE
 ) -> None:
     """Calls a function on all items, several at a time.
@@ -170,7 +168,7 @@ def for_each(
         deque(remaining_items, maxlen=0)  # This leaves no items for the threads that still run.
 
 
-def _wait_for_outcome(outcomes: "SimpleQueue[BaseException | None]") -> BaseException | None:
+def _wait_for_outcome(outcomes: SimpleQueue[BaseException | None]) -> BaseException | None:
     """Waits for the next entry of a queue.
 
     It polls, because Python notices a signal that came just before a wait only when the wait ends.

@@ -4,14 +4,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, Generic, Literal, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import jax
 
 from jaxdist.adapter.roles import Untrained, make_untrained
 from jaxdist.adapter.selectors import Selector
 from jaxdist.execution.gradient import Loss
-from jaxdist.type_aliases import ModelT, Params, PyTree
+from jaxdist.type_aliases import Params, PyTree
 
 Direction = Literal["higher", "lower"]
 
@@ -129,7 +129,7 @@ class Site(NamedTuple):
     exchange: Callable[[str, Any], dict[int, Any]]
 
 
-class Task(NamedTuple, Generic[ModelT]):
+class Task[ModelT = Any](NamedTuple):
     """Data, model, loss and evaluations of an experiment.
 
     Only `init`, `loss_fn` and `stream` are required, and most tasks need none of the advanced attributes.
@@ -238,14 +238,14 @@ class Task(NamedTuple, Generic[ModelT]):
     report: Callable[[Callable[[int], Params]], Mapping[str, Any]] | None = None
     meaning: Mapping[str, Any] | None = None
     tokens_per_example: int = 0
-    for_site: Callable[["Task", Site], "Task"] | None = None
+    for_site: Callable[[Task, Site], Task] | None = None
     after_update: Callable[..., Params] | None = None
     epoch_steps: Sequence[float] = ()
     preview: Callable[[PyTree], str] | None = None
     data_digest: Callable[[], str] | None = None
     worker_weights: Sequence[float] = ()
     not_private: str = ""
-    for_stored_run: Callable[["Task"], "Task"] | None = None
+    for_stored_run: Callable[[Task], Task] | None = None
     privacy_unit: str = "example"
     clip_norm: float | None = None
     intercept: str = ""

@@ -63,7 +63,7 @@ def auc(scores: np.ndarray, labels: np.ndarray) -> float:
 
     if not _is_defined(scores, labels):
         return float("nan")
-    return float(roc_auc_score(labels, scores))
+    return np.asarray(roc_auc_score(labels, scores)).item()
 
 
 def ks(scores: np.ndarray, labels: np.ndarray) -> float:

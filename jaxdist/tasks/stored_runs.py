@@ -3,16 +3,16 @@
 import dataclasses
 import functools
 from collections.abc import Callable, Iterator
-from typing import Any, ParamSpec
+from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
 from jaxdist.utils import data_versions
 
-Arguments = ParamSpec("Arguments")
 
-
-def support_stored_runs(make_task: Callable[Arguments, Task]) -> Callable[Arguments, Task]:
+def support_stored_runs[**Arguments](
+    make_task: Callable[Arguments, Task],
+) -> Callable[Arguments, Task]:
     """Decorates a function so that its task has `for_stored_run` if the versions give different data."""
 
     @functools.wraps(make_task)

@@ -77,7 +77,7 @@ class Topology:
         return (
             isinstance(other, Topology)
             and (self.name, self.size, self.period) == (other.name, other.size, other.period)
-            and all(map(same_round, self.rounds, other.rounds))
+            and all(map(same_round, self.rounds, other.rounds, strict=True))
         )
 
     def __hash__(self) -> int:

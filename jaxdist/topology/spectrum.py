@@ -98,7 +98,6 @@ def _product(rounds: Sequence[Round]) -> np.ndarray:
     for graph in rounds:
         # Multiplying by permutations takes O(degree n²) time instead of O(n³) for a dense product.
         sources, weights = graph.permutations
-        product = np.sum(
-            [w[:, None] * product[s] for s, w in zip(sources, weights, strict=True)], axis=0
-        )
+        terms = [w[:, None] * product[s] for s, w in zip(sources, weights, strict=True)]
+        product = np.stack(terms).sum(axis=0)
     return product

@@ -5,7 +5,7 @@ import contextvars
 import functools
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import jax
 from jax.core import Tracer
@@ -20,13 +20,11 @@ from jax.sharding import (
 
 from jaxdist.utils import compat
 
-P = ParamSpec("P")
-R = TypeVar("R")
 _KEEPS_DEVICES = jax.make_user_context(False)
 _callers_mesh = contextvars.ContextVar[Mesh | None]("callers_mesh", default=None)
 
 
-def under_any_mesh(function: Callable[P, R]) -> Callable[P, R]:
+def under_any_mesh[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorates a function so that it runs without the mesh that the user has set.
 
     A trainer has a mesh of its own, which need not be the user's. JAX cannot compute with its arrays under

@@ -2,8 +2,7 @@
 
 A library may rename or remove a private name in any release. So each one is imported only when it is needed.
 If it is missing, its function here warns once and returns None, and the caller does without it. They are all
-present in JAX 0.10.2 to 0.12.1, Flax 0.12.8 to 0.12.12, Orbax 0.12.8 to 0.12.13, Grain 0.2.18 to 0.2.19 and
-gcsfs 2026.10 to 2026.12.
+present in the versions of constraints.txt.
 """
 
 import functools
@@ -72,20 +71,6 @@ def orbax_client_getter() -> Any:
     import orbax.checkpoint as ocp
 
     return ocp.multihost.get_jax_distributed_client
-
-
-@_optional(
-    "jax._src.compiler.distributed",
-    consequence="CPU processes other than the first compile again after a restart. Before JAX 0.12.1, a "
-    "cached step may crash on several CPU devices.",
-)
-def compiler() -> Any:
-    """The module of JAX that reads the compilation cache, and decides which process writes to it."""
-    from jax._src import compiler
-
-    module: Any = compiler
-    _require(module.distributed.global_state, "process_id")
-    return module
 
 
 @_optional(

@@ -29,7 +29,7 @@ ANY_OUT_OF_MEMORY = f"{OUT_OF_MEMORY}|Out of memory"
 TIMEOUT = "DEADLINE_EXCEEDED"
 RUNTIME_FAILURE = f"^(INTERNAL|UNAVAILABLE|ABORTED|{TIMEOUT}):|Gloo"
 
-# `jax.distributed.initialize`. JAX 0.12 asks for mpi4py under Open MPI 5.
+# `jax.distributed.initialize`. JAX asks for mpi4py under Open MPI 5.
 ALREADY_INITIALIZED = "must be called before any JAX"
 NO_CLUSTER = "coordinator_address should be defined|requires mpi4py for distributed"
 INCOMPLETE_CLUSTER = "must be defined"

@@ -4,7 +4,7 @@ import contextlib
 import gc
 from collections.abc import Iterator
 
-# Python 3.12 starts with a few hundred frozen objects.
+# Python may start with a few hundred frozen objects.
 MOST_FROZEN_BY_PYTHON = 10_000
 
 

@@ -26,7 +26,7 @@ def trace_once_per_shape(function: Callable[..., Any], *, static: int = 0) -> Ca
     return jax.jit(lambda *args: function(*args), static_argnums=range(static))
 
 
-def summarize_each(summarize: Callable[..., Any], *lists: Sequence[jax.Array]) -> Any:
+def summarize_each(summarize: Callable[..., Any], *lists: Sequence[jax.typing.ArrayLike]) -> Any:
     """The stacked results of `summarize(*arrays)` for the arrays at each position of some lists.
 
     Small arrays of one type are stacked first, so that XLA compiles a single reduction for them.

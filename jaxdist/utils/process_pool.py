@@ -40,7 +40,7 @@ CHILD_ENVIRONMENT = {
 
 # In a process of a pool, this holds its function.
 _functions: list[Callable[..., Any]] = []
-_pools: weakref.WeakSet["ProcessPool"] = weakref.WeakSet()
+_pools: weakref.WeakSet[ProcessPool] = weakref.WeakSet()
 _start_lock = threading.Lock()
 
 

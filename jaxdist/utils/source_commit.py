@@ -23,6 +23,6 @@ def find_commit() -> str:
         output = subprocess.check_output(
             command, cwd=ROOT, stderr=subprocess.DEVNULL, text=True, timeout=30
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return output.strip()

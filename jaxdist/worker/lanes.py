@@ -119,7 +119,7 @@ def communicate(
                 return alike(x, axis_size)
             return lanes(jnp.broadcast_to(x, (axis_size, *x.shape)))
 
-        results = list(map(communicate_leaf, leaves, batched_leaves))
+        results = list(map(communicate_leaf, leaves, batched_leaves, strict=True))
         if common:
             return devices.mark_replicated(results), [False] * len(results)
         return results, [True] * len(results)

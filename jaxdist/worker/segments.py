@@ -165,7 +165,7 @@ def concatenate_columns(
 
     def split_row(row: jax.Array) -> list[jax.Array]:
         parts = lax.split(row, [math.prod(shape) for shape in shard_shapes])
-        return list(map(jnp.reshape, parts, shard_shapes))
+        return list(map(jnp.reshape, parts, shard_shapes, strict=True))
 
     def restore_shape(part: jax.Array, stack: jax.Array) -> jax.Array:
         if part.shape == stack.shape[1:]:

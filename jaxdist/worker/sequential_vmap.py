@@ -72,7 +72,7 @@ def _loop_over_lanes(
             for x, stacked in zip(arrays, is_stacked, strict=True)
         ]
         row = lax.optimization_barrier(row)
-        results = function(*map(_wrap_key, row, input_impls))
+        results = function(*map(_wrap_key, row, input_impls, strict=True))
         output_impls[:] = [_key_impl(x) for x in results]
         return lax.optimization_barrier([_unwrap_key(x) for x in results])
 
@@ -87,7 +87,7 @@ def _loop_over_lanes(
     # No index is negative, which XLA does not know.
     length = jnp.where(workers[0] >= 0, len(workers), 0)
     results = lax.fori_loop(0, length, body, zeros)
-    return list(map(_wrap_key, results, output_impls))
+    return list(map(_wrap_key, results, output_impls, strict=True))
 
 
 def _key_impl(x: jax.Array) -> Any:

@@ -4,13 +4,10 @@ import contextlib
 import math
 from concurrent.futures import ThreadPoolExecutor
 from types import ModuleType
-from unittest import mock
 
-import jax
 import pytest
 from flax import nnx
 
-from jaxdist.execution import cache_guard
 from jaxdist.utils import patches
 
 
@@ -54,11 +51,3 @@ def test_a_missing_attribute_gives_a_warning_and_the_block_runs():
     patch = patches.replaced(math, "removed", str, consequence="It is slower.")
     with pytest.warns(RuntimeWarning, match="math.removed, .* It is slower."), patch:
         assert not hasattr(math, "removed")
-
-
-@pytest.mark.skipif(jax.__version_info__ >= (0, 12, 1), reason="its cache needs no patch")
-@pytest.mark.parametrize("platform", ["cpu", "gpu", "tpu"])
-def test_the_compilation_cache_is_patched_only_for_cpus(platform):
-    with mock.patch.object(patches, "replaced") as replaced:
-        cache_guard.guard_compilation_cache.__wrapped__(platform)
-    assert replaced.called == (platform == "cpu")

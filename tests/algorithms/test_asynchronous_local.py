@@ -126,7 +126,12 @@ def test_a_delayed_momentum_of_one_update_is_nesterovs(x64):
     states = [optimizer.init(jnp.zeros(3)) for optimizer in optimizers]
     for d in np.random.default_rng(0).normal(size=(4, 3)):
         updates, states = zip(
-            *map(lambda optimizer, state, d=d: optimizer.update(d, state), optimizers, states),
+            *map(
+                lambda optimizer, state, d=d: optimizer.update(d, state),
+                optimizers,
+                states,
+                strict=True,
+            ),
             strict=True,
         )
         np.testing.assert_allclose(*updates, rtol=1e-12)

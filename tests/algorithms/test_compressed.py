@@ -434,7 +434,7 @@ def test_compression_state_is_in_checkpoints(tmp_path, name):
         jax.tree.map(np.asarray, matrix_steps(trainer, s, 7)) for s in (state, restored, forgot)
     ]
     jax.tree.map(np.testing.assert_array_equal, *ends[:2])
-    assert not all(map(np.array_equal, *map(jax.tree.leaves, ends[1:])))
+    assert not all(map(np.array_equal, *map(jax.tree.leaves, ends[1:]), strict=True))
 
 
 @pytest.mark.parametrize(("sign_of_zero", "drift"), [("positive", -4), ("alternating", 0)])

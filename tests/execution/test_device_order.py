@@ -103,7 +103,7 @@ def test_neighbors_on_a_ring_share_a_link(shape, cores):
     devices = tpu(shape, cores=cores)
     ring = [*jd.make_mesh((len(devices),), ("worker",), devices=devices)]
     assert {*ring} == {*devices}
-    assert max(map(hops, ring, ring[1:] + ring[:1])) == 1
+    assert max(map(hops, ring, ring[1:] + ring[:1], strict=True)) == 1
 
 
 @pytest.mark.parametrize("fsdp", [2, 4, 8])

@@ -1,6 +1,5 @@
 """What works under `jax.jit` works in a trainer with global batches, and costs no more."""
 
-import contextlib
 import itertools
 import traceback
 
@@ -265,8 +264,7 @@ def test_explicit_axes_within_a_loss_train_or_are_rejected_in_one_line():
 
     with jax.set_mesh(make_mesh("automatic", data=2, model=2)):
         assert_takes_the_step(jd.execute(DATA_PARALLEL, loss))
-        refusal = pytest.raises(jd.Refused, match="use a mesh with explicit axes")
-        with refusal if jax.__version_info__ >= (0, 12) else contextlib.nullcontext():
+        with pytest.raises(jd.Refused, match="use a mesh with explicit axes"):
             assert_takes_the_step(jd.execute(DATA_PARALLEL, loss, worker_axis="data"))
 
 

@@ -1,6 +1,6 @@
 """Records which lines of the package a test executes, also in the processes that are forked for it.
 
-`tests/mutations` finds the nearest tests of a line with this. It needs `sys.monitoring` of Python 3.12, which
+`tests/mutations` finds the nearest tests of a line with this. It needs `sys.monitoring`, which
 reports a line once and then costs nothing.
 """
 

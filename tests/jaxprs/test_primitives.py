@@ -18,9 +18,6 @@ from jaxdist.run.export import readout_ir
 
 LISTS = [x for x in vars(table).values() if isinstance(x, frozenset)]
 LISTS += [sharded_totals.REDUCTIONS, readout_ir.UNCHANGED, readout_ir.STEPS.keys() - {"constant"}]
-# The names that one primitive has in the supported versions of JAX.
-CLOSED_CALL = {"closed_call", "eval_jaxpr"}
-NEWER = {"random_poisson"}  # JAX 0.10 does not have these.
 
 
 @pytest.fixture(scope="module")
@@ -35,11 +32,11 @@ def installed():
 
 
 def test_every_listed_primitive_exists(installed):
-    assert set().union(*LISTS) - CLOSED_CALL - NEWER <= installed
+    assert set().union(*LISTS) <= installed
 
 
 def test_the_primitives_of_calls_are_listed():
-    calls = "jit_p", "closed_call_p", "remat_p", "custom_jvp_call_p", "custom_vjp_call_p"
+    calls = "jit_p", "remat_p", "custom_jvp_call_p", "custom_vjp_call_p"
     names = {getattr(primitives, call).name for call in calls}
     assert names <= table.CALLS
 

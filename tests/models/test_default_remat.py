@@ -12,7 +12,6 @@ from flax import linen as nn
 from support.second_runs import killed_at_first_save
 
 import jaxdist as jd
-from jaxdist.execution.rewrites import cpu_products
 from jaxdist.models import decoder
 from jaxdist.run.identity.fingerprint import DEFAULT_REMAT, NAMED_ARRAYS
 from jaxdist.run.record import run_folder
@@ -61,9 +60,7 @@ def make_experiment(rate=0.01):
 
 
 @pytest.mark.slow
-def test_a_run_from_before_the_policy_and_the_rewrite_of_products_is_the_same_run(
-    tmp_path, monkeypatch
-):
+def test_a_run_from_before_the_policy_is_the_same_run(tmp_path):
     with plain_scan(), killed_at_first_save():
         jd.train(make_experiment(), tmp_path)
     file = tmp_path / run_folder.RECORD
@@ -71,8 +68,6 @@ def test_a_run_from_before_the_policy_and_the_rewrite_of_products_is_the_same_ru
     del record["fingerprint"][DEFAULT_REMAT]
     file.write_text(json.dumps(record))
 
-    monkeypatch.setattr(cpu_products, "IS_NEEDED", True)
-    monkeypatch.setattr(cpu_products, "pays_off", lambda *_, **__: True)
     messages = []
     jd.train(make_experiment(), tmp_path, log=messages.append)
     assert not [message for message in messages if "changed" in message]

@@ -7,7 +7,6 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.execution.rewrites import bfloat16_slices
 from jaxdist.models import cpu_attention, lora
 
 SMALL = jd.models.Llama(vocabulary=300, layers=2, heads=2, kv_heads=1, width=16, hidden=24)
@@ -41,10 +40,7 @@ def test_a_step_of_8b_in_float32_makes_no_copy_of_its_bfloat16_weights(standard_
 
 
 @pytest.mark.slow
-def test_a_step_and_a_sample_of_lora_equal_those_of_the_merged_weights(
-    standard_promotion, monkeypatch
-):
-    monkeypatch.setattr(bfloat16_slices, "SMALLEST", 0)
+def test_a_step_and_a_sample_of_lora_equal_those_of_the_merged_weights(standard_promotion):
     model = SMALL.clone(dtype=jnp.float32, tied=False)
     params, trainer = jax.jit(lambda: adapted(model))(), trainer_of(model, tile_size=16 * 128)
     base = jax.tree.map(lambda x: np.asarray(x, np.float32), params["base"])

@@ -5,6 +5,7 @@ It runs as a program, because it needs more devices than the tests have:
     python accelerator_programs.py lower|compile TARGET CONFIG [OPTIONS]
 """
 
+import contextlib
 import json
 import re
 import sys
@@ -16,7 +17,7 @@ from stand_ins import emulated_cudnn
 
 from jaxdist.execution import compiler_options, frozen, program
 from jaxdist.execution.rewrites import xla_rewrites
-from jaxdist.models import planning
+from jaxdist.models import cudnn_attention, planning
 from jaxdist.plan import target_names, targets
 from jaxdist.plan.chips import GPUS
 from jaxdist.run import experiment
@@ -81,7 +82,10 @@ def kernels(mode, target, *command):
 
 if __name__ == "__main__":
     rules = xla_rewrites.choose_rules
-    with emulated_cudnn.installed() as patch:
+    # XLA compiles cuDNN's attention only on a real GPU.
+    is_compiled = sys.argv[1] == "compile"
+    attention = cudnn_attention.without_device() if is_compiled else contextlib.nullcontext()
+    with emulated_cudnn.installed() as patch, attention:
         patch.setattr(
             xla_rewrites, "choose_rules", lambda **given: rules(**given | {"on_cpu": False})
         )

@@ -3,8 +3,10 @@
     python programs_for_gpus.py t4:2 train CONFIG [OPTIONS]
 
 jaxdist chooses the kernels, dtypes, rewrites and compiler options that it would choose on these GPUs.
+The exception is cuDNN's attention, which XLA compiles only on a real GPU.
 """
 
+import contextlib
 import json
 import re
 import sys
@@ -22,7 +24,7 @@ from jaxdist.cli.main import main
 from jaxdist.execution import compiler_options
 from jaxdist.execution.rewrites import xla_rewrites
 from jaxdist.jaxprs import attention_kernels
-from jaxdist.models import cpu_attention
+from jaxdist.models import cpu_attention, cudnn_attention
 from jaxdist.plan import targets
 
 # Programs without these operations are the same on all GPUs, and are most of the compile time.
@@ -101,7 +103,9 @@ if __name__ == "__main__":
     target, *command = sys.argv[1:]
     gpus = targets.devices(target)
     jax.config.update("jax_num_cpu_devices", len(gpus))
-    with emulated_cudnn.running(float(gpus[0].compute_capability)) as patch:
+    capability = float(gpus[0].compute_capability)
+    attention = cudnn_attention.without_device() if capability >= 8 else contextlib.nullcontext()
+    with emulated_cudnn.running(capability) as patch, attention:
         pose_as(gpus[0], patch)
         shrink_doctor(patch)
         programs = compile_twice(gpus, patch)

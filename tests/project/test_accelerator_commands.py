@@ -12,7 +12,7 @@ import sys
 import generate
 import pytest
 import runs
-from stand_ins import emulated_cudnn, small_llama
+from stand_ins import small_llama
 from support.pages import blocks
 
 import jaxdist as jd
@@ -76,7 +76,8 @@ def check(mode, job, folder):
         "accelerator_programs.py", folder, mode, target, runs.ROOT / config, *options
     )
     if target.startswith("h100"):
-        expected = ["fmhaSoftmax"] * ("--bfloat16" in job)  # the kernel without a mask
+        # This is the kernel without a mask. XLA would need a real GPU to compile it.
+        expected = ["fmhaSoftmax"] * ("--bfloat16" in job and mode == "lower")
     else:
         expected = ["tpu_custom_call"] * bool({"--size", "--context"} & {*job})
     assert kernels == [expected] * 3
@@ -146,6 +147,4 @@ def test_a_command_compiles_with_its_evaluation(job, tmp_path):
         jd.targets.devices(job[0])
     except jd.Refused as error:  # without the extra aot
         pytest.skip(str(error))
-    if job[0].startswith("h100") and "--bfloat16" in job:
-        emulated_cudnn.skip_if_kernel_cannot_compile()
     check("compile", job, tmp_path)

@@ -73,8 +73,6 @@ def test_a_wrong_part_is_rejected_before_anything_is_installed(part):
 
 @pytest.mark.parametrize(("words", "code"), [("--help", 0), ("--sead 1", 2), ("--only 61", 2)])
 def test_the_options_of_mutations_are_checked_before_anything_is_installed(words, code):
-    if subprocess.run([ROOT / ".ci" / "python", "3.12"], capture_output=True).returncode:
-        pytest.skip("Python 3.12 is not installed")
     command = [ROOT / ".ci" / "mutations", *words.split()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)
     assert done.returncode == code

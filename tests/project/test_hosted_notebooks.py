@@ -71,7 +71,7 @@ def test_without_a_source_nothing_is_installed(session):
 
 
 def test_a_kernel_that_has_imported_the_older_jax_must_restart(session):
-    session.upgrades = {"jax": "0.10.2"}
+    session.upgrades = {"jax": "0.12.2"}
     for _ in range(2):
         with pytest.raises(RuntimeError, match="restart the kernel"):
             run_cell(session, URL)
@@ -93,7 +93,7 @@ def test_an_ssh_address_may_be_written_as_github_shows_it(session):
 
 def test_an_interrupted_upgrade_needs_a_restart_too(session, monkeypatch):
     def upgrade_and_interrupt(command, **options):
-        session.versions["jax"] = "0.10.2"
+        session.versions["jax"] = "0.12.2"
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:

@@ -80,13 +80,10 @@ def test_every_program_of_a_command_compiles(name, target, tmp_path):
         jd.targets.devices(target)
     except jd.Refused as error:  # without the extra aot
         pytest.skip(str(error))
-    has_kernel = name in ("bfloat16", "float16", "doctor") and target.startswith("a100")
-    if has_kernel:
-        emulated_cudnn.skip_if_kernel_cannot_compile()
     programs = compile_command(name, target, tmp_path)
     assert programs
     assert [x for x in programs if "error" in x] == []
-    assert any(x["has_cudnn"] for x in programs) == has_kernel
+    assert not any(x["has_cudnn"] for x in programs)
 
 
 @pytest.mark.parametrize(

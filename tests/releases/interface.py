@@ -29,7 +29,7 @@ def arguments(value: Any) -> list[Any]:
         return []
     try:
         listed = inspect.signature(value).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return []
     plain = (int, float, str, bool, tuple, type(None))
 

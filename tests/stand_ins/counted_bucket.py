@@ -13,6 +13,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from jaxdist.storage import paths, transfers
 
 READ_RANGE = MemoryFileSystem.cat_file
+WRITE = MemoryFileSystem.pipe_file
 
 
 def upload(folder: Path, url: str) -> None:
@@ -25,6 +26,13 @@ def wait_for_downloads() -> None:
     for thread in threading.enumerate():
         if thread.name == "shards":
             thread.join()
+
+
+def write_object(store: MemoryFileSystem, path: str, value: bytes, mode: str = "overwrite") -> None:
+    """Replaces an object, as a real bucket does. A file in memory would keep its only date."""
+    if mode == "overwrite" and store.isfile(path):
+        store.rm_file(path)
+    WRITE(store, path, value, mode)
 
 
 class CountedBucket:
@@ -57,7 +65,10 @@ def serving() -> Iterator[CountedBucket]:
     """Yields a new, empty bucket."""
     bucket = CountedBucket()
     with mock.patch.multiple(
-        MemoryFileSystem, cat_file=bucket.read_range, get_file=bucket.download
+        MemoryFileSystem,
+        cat_file=bucket.read_range,
+        get_file=bucket.download,
+        pipe_file=write_object,
     ):
         try:
             yield bucket

@@ -15,13 +15,6 @@ from jax._src.cudnn import fused_attention_stablehlo as cudnn
 from jax.interpreters import mlir
 
 
-def skip_if_kernel_cannot_compile():
-    if jax.__version_info__ >= (0, 12):
-        pytest.skip(
-            "this XLA needs the real cuDNN to compile its kernel; Python 3.11 has one that does not"
-        )
-
-
 @contextlib.contextmanager
 def installed(capability=9.0):
     """Lets JAX trace as on a machine with cuDNN and a GPU of this compute capability."""

@@ -111,7 +111,9 @@ def with_collections(init, apply, frozen, is_frozen):
 
     def step(models, batch, frozen):
         params = models[0]["params"]
-        grads, updates = zip(*map(partial(gradient, params), models, batch), strict=True)
+        grads, updates = zip(
+            *map(partial(gradient, params), models, batch, strict=True), strict=True
+        )
         new = stepped(params, grads)
         new = {name: params[name] if frozen and is_frozen(name) else new[name] for name in new}
         return [{**models[0], "params": new, **each} for each in updates]

@@ -10,7 +10,6 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-import jax
 import matplotlib
 import pytest
 
@@ -22,8 +21,6 @@ END = "end of block"
 # The programs are tiny, so most of their time would go into optimizing them.
 QUICK = "--xla_backend_optimization_level=0 --xla_llvm_disable_expensive_passes=true"
 QUICK += " --xla_cpu_parallel_codegen_split_count=1"
-if jax.__version_info__ < (0, 11):  # later versions do not know this flag
-    QUICK += " --xla_cpu_use_fusion_emitters=false"
 
 
 class Block(NamedTuple):

@@ -56,7 +56,7 @@ def table(by_method: dict[str, list[float]]) -> str:
         "|---" + "|--:" * len(SPLITS) * len(COSTS) + "|",
     ]
     for name, marks in among_the_best(by_method).items():
-        cells = map(_cell, COSTS * len(SPLITS), by_method[name], marks)
+        cells = map(_cell, COSTS * len(SPLITS), by_method[name], marks, strict=True)
         lines.append(f"| `{name}` | {' | '.join(cells)} |")
     return "\n".join(lines)
 

@@ -95,7 +95,9 @@ def with_common_start(
     def unify(carry: tuple[State, Params]) -> tuple[State, Params]:
         state, params = carry
         arrays = jax.tree.leaves((algorithm.gradient_at(state), params if is_shared else ()))
-        is_equal = jnp.array([*map(jnp.array_equal, arrays, _broadcast_first(arrays))]).all()
+        is_equal = jnp.array(
+            [*map(jnp.array_equal, arrays, _broadcast_first(arrays), strict=True)]
+        ).all()
         differing_workers = worker.sum((~is_equal).astype(jnp.int32))
         return when(differing_workers > 0, start_from_first, carry)
 

@@ -2,12 +2,11 @@
 
 import functools
 from collections.abc import Callable
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 from jaxdist.algorithms.base import Algorithm, MeanReadout, MeanUpdate, State
 from jaxdist.type_aliases import Params
 
-P = ParamSpec("P")
 Change = Callable[[Algorithm], Algorithm]
 
 
@@ -60,7 +59,7 @@ def lift_algorithm(
     )
 
 
-def wrapper(
+def wrapper[**P](
     not_joint: str = "",
 ) -> Callable[
     [Callable[Concatenate[Algorithm, P], Algorithm]], Callable[Concatenate[Algorithm, P], Algorithm]

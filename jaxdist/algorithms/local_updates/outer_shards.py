@@ -73,7 +73,7 @@ def shard_like(x: Params, z: Params) -> Params:
 
 
 def _list_axes(z: Params, whole: Params) -> list[int | None]:
-    return list(map(find_shard_axis, jax.tree.leaves(z), jax.tree.leaves(whole)))
+    return list(map(find_shard_axis, jax.tree.leaves(z), jax.tree.leaves(whole), strict=True))
 
 
 def _map_shards(

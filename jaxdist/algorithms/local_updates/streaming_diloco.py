@@ -309,7 +309,9 @@ def _shard_shared(
     shards = jax.tree.structure(whole).unflatten(z)
 
     split = partial(jax.eval_shape, partial(split_fragments, members=members))
-    if not all(map(partial(outer_shards.runs_on_shards, outer), split(whole), split(shards))):
+    if not all(
+        map(partial(outer_shards.runs_on_shards, outer), split(whole), split(shards), strict=True)
+    ):
         return None
     outer_states = jax.eval_shape(partial(init_outer_states, outer, members=members), shards)
     in_flight = z if state.shared.in_flight else []

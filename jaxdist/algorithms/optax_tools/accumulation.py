@@ -87,7 +87,7 @@ def accumulates_gradients(optimizer: optax.GradientTransformation, params: Param
     with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
         try:
             program, is_read = remove_dead_code(jax.make_jaxpr(count_after_step)(shapes))
-        except (TypeError, Refused):
+        except TypeError, Refused:
             return True  # The optimizer needs more arguments, so its interval stays unknown.
         if any(is_read) or program.effects:  # A guard decides by the gradient.
             return True

@@ -19,7 +19,7 @@ from jax.core import Tracer
 
 from jaxdist.algorithms.optax_tools import extra_arguments
 from jaxdist.errors import Refused
-from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs import Jaxpr, list_output_types
 from jaxdist.jaxprs.table import CALLS, MOVES, get_primitive_name, is_elementwise
 from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs
 from jaxdist.type_aliases import PyTree
@@ -66,8 +66,8 @@ class TracedOptimizer(NamedTuple):
 
     shapes: tuple[tuple[int, ...], ...]
     dtypes: tuple[Any, ...]
-    init: ClosedJaxpr
-    update: ClosedJaxpr
+    init: Jaxpr
+    update: Jaxpr
     state: PyTree
 
 
@@ -164,7 +164,7 @@ def is_same_on_shards(whole: TracedOptimizer, part: TracedOptimizer, leaves: Seq
     if len(whole_results) != len(shard_results):
         return False
     for program in (whole, part):
-        extra_results = program.update.out_avals[len(whole_results) - len(leaves) :]
+        extra_results = list_output_types(program.update)[len(whole_results) - len(leaves) :]
         if [x.shape for x in extra_results] != [program.shapes[i] for i in leaves]:
             return False
     return whole_results == shard_results and not any(x.mixed or x.uneven for x in whole_results)
@@ -219,7 +219,7 @@ def _analyze_updates(programs: Sequence[TracedOptimizer]) -> list[list[Dependenc
         state = [leaf._replace(term=intern("state", leaf.term)) for leaf in state]
         g = make_inputs(program, "g")
         x = make_inputs(program, "x")
-        scalar_count = len(program.update.jaxpr.invars) - len(g) - len(state) - len(x)
+        scalar_count = len(program.update.invars) - len(g) - len(state) - len(x)
         loss, *totals = (Dependence(intern("scalar", i)) for i in range(scalar_count))
         arguments = [*x, *g, loss, *state, *totals]
         return _analyze_jaxpr(program.update, arguments, program.shapes, intern)
@@ -260,7 +260,7 @@ def _combine(parts: Sequence[Dependence], intern: Intern, *operation: Any) -> De
 
 
 def _analyze_jaxpr(
-    program: ClosedJaxpr,
+    program: Jaxpr,
     operands: Sequence[Dependence],
     shapes: Sequence[tuple[int, ...]],
     intern: Intern,

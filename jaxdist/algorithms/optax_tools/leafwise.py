@@ -15,7 +15,7 @@ from jax.core import Tracer
 from jaxdist.algorithms.optax_tools.elementwise import STRUCTURE_ERRORS, trace_optimizer
 from jaxdist.algorithms.optax_tools.sharded_totals import Separated, Total, separate_totals
 from jaxdist.errors import Refused
-from jaxdist.jaxprs import ClosedJaxpr, Literal
+from jaxdist.jaxprs import Jaxpr, Literal, list_output_types
 from jaxdist.jaxprs.editing import Cut, expose_variables, make_slicer, replace_fields
 from jaxdist.jaxprs.table import BY_LAYER, MOVES, get_primitive_name, is_elementwise, is_known
 from jaxdist.jaxprs.traversal import (
@@ -196,7 +196,7 @@ def common_signature(parts: Parts) -> tuple[Any, ...]:
     return signature(parts.common), *parts.totals, *_list_operations(parts.scalars.program)
 
 
-def _list_operations(program: ClosedJaxpr) -> list[Any]:
+def _list_operations(program: Jaxpr) -> list[Any]:
     """The operations of a program, and the constants that it uses, at any depth."""
     operations = []
 
@@ -264,12 +264,12 @@ def _find_unused_prime(leaves: list[jax.ShapeDtypeStruct]) -> int:
 
 def _is_layerwise(cut: Cut, own_arguments: list[int], mark: int) -> bool:
     """Whether a jaxpr computes each layer of its results from that layer of the leaf's own arguments."""
-    jaxpr = cut.program.jaxpr
+    jaxpr = cut.program
     foreign = [x for x, k in zip(jaxpr.invars, cut.reads, strict=True) if k not in own_arguments]
     foreign_reads = find_read_variables(cut.program) & {*foreign, *jaxpr.constvars}
     if any(_layer_axes(x, mark) for x in foreign_reads):
         return False
-    if any(x.aval.shape[:1] != (mark,) for x in jaxpr.outvars):
+    if any(x.shape[:1] != (mark,) for x in list_output_types(jaxpr)):
         return False
     return all(_keeps_layers_apart(equation, mark) for equation in walk_equations(jaxpr))
 

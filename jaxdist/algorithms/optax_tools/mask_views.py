@@ -35,7 +35,7 @@ class _Probe:
         return [(jax.tree_util.DictKey("_"), self.x)], self.asked
 
     @classmethod
-    def tree_unflatten(cls, asked: set[bool], children: Any) -> "_Probe":
+    def tree_unflatten(cls, asked: set[bool], children: Any) -> _Probe:
         return cls(children[0], asked)
 
 
@@ -72,7 +72,9 @@ def _find_view(
         if program is None:
             continue
         of_state = trees[-1]  # This view has the paths that `nnx.Optimizer` gives a mask.
-        has_same_order = all(map(operator.is_, jax.tree.leaves(tree), jax.tree.leaves(of_state)))
+        has_same_order = all(
+            map(operator.is_, jax.tree.leaves(tree), jax.tree.leaves(of_state), strict=False)
+        )
         is_ambiguous = has_same_order and _trace_with_paths(optimizer, of_state) not in (
             None,
             program,

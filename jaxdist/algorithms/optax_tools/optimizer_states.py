@@ -129,12 +129,12 @@ def find_raw_keys(optimizer: optax.GradientTransformation, params: PyTree) -> Py
     with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
         try:
             program = jax.make_jaxpr(update)(like, state, like)
-        except (TypeError, Refused):
+        except TypeError, Refused:
             return no_keys  # The optimizer needs more arguments, which the first step reports.
 
     first_state_argument = len(jax.tree.leaves(like))
     leaves = jax.tree.leaves(state)
-    sources = [{i - first_state_argument} for i in range(len(program.jaxpr.invars))]
+    sources = [{i - first_state_argument} for i in range(len(program.invars))]
     wrapped: set[int] = set()
 
     def track_sources(equation: Any, operands: list[set[int]]) -> set[int]:

@@ -108,7 +108,7 @@ def separate_totals(optimizer: TracedOptimizer, *, every: bool) -> Separated:
     program = inline_calls(optimizer.update, lambda _: every)
     while True:
         live_program, _ = remove_dead_code(program)
-        program = replace_fields(live_program, invars=program.jaxpr.invars)
+        program = replace_fields(live_program, invars=program.invars)
         total_leaves, origins, conditional = _locate_totals(
             optimizer._replace(update=program), every
         )
@@ -116,12 +116,11 @@ def separate_totals(optimizer: TracedOptimizer, *, every: bool) -> Separated:
             break
         program = inline_calls(program, lambda equation, cond=conditional: equation is cond)
 
-    jaxpr = program.jaxpr
     totals = []
     scalars = []
     reductions = []
     stages: dict[Any, int] = {}  # the number of all-reduces before a variable is known
-    for i, equation in enumerate(walk_equations(jaxpr, None)):
+    for i, equation in enumerate(walk_equations(program, None)):
         stage = max((stages.get(x, 0) for x in _variables(equation.invars)), default=0)
         if i in total_leaves:
             dtype = get_array_type(equation.outvars[0]).dtype
@@ -153,7 +152,7 @@ def _locate_totals(
 
     The third result is a conditional that spans several leaves, if one has to be inlined first.
     """
-    jaxpr = optimizer.update.jaxpr
+    jaxpr = optimizer.update
     n = len(optimizer.shapes)
     param_origins = [_Origin(frozenset({i})) for i in range(n)]
     initial_state = _trace_initial_origins(optimizer)

@@ -110,7 +110,7 @@ class Layout(NamedTuple):
 
     def table(self, stacks: Stacks) -> Buffers:
         """The buffers of all workers, `[workers, ...]`, from whole stacks."""
-        rows = map(self.pack, self._split_by_worker(stacks), self.assignments.tolist())
+        rows = map(self.pack, self._split_by_worker(stacks), self.assignments.tolist(), strict=True)
         return jax.tree.map(lambda *x: layout.split(jnp.stack(x), 1), *rows)
 
     def stacks(self, table: Buffers) -> list[list[jax.Array]]:

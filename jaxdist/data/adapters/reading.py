@@ -109,7 +109,7 @@ class Reader:
             return {"step": at, "bytes": state.decode("latin-1")}
         try:
             return {"step": at, "state": json.loads(json.dumps(state, default=np.generic.item))}
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             warnings.warn(
                 f"{self.name}: the state of the iterator is not JSON, so a resumed run reads all earlier "
                 "batches again; return numbers, strings, lists and dicts from get_state",

@@ -217,7 +217,7 @@ class BatchPool:
             run_job = partial(_run_job, self._function)
             pool = ProcessPool(run_job, processes=self.process_count, inherited=(memory.writer,))
             pool.submit(None, {}, {}).result()
-        except (BrokenExecutor, BrokenPipeError):
+        except BrokenExecutor, BrokenPipeError:
             self._stay_here("they cannot load the function; see their error above")
         except Exception as error:  # For example, the function refers to a lock or an open file.
             self._stay_here(f"{_summarize(error)}; open files in a function with @functools.cache")

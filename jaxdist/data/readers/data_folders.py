@@ -79,7 +79,7 @@ def drop_earlier_saves(folder: Path, names: list[str]) -> list[str]:
         try:
             entries = json.loads(state.read_bytes())["_data_files"]
             saved = {str(part / entry["filename"]) for entry in entries}
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise Refused(f"{state} is damaged: save the data set again") from None
 
         lost = sorted(saved - set(names))

@@ -37,7 +37,7 @@ def as_utf8(content: bytes, name: str, encoding: str | None = None) -> bytes:
     if encoding is not None and not content.startswith(tuple(text_files.MARKS)):
         try:
             return text_files.as_utf8(content.decode(encoding).encode())
-        except (LookupError, UnicodeError):
+        except LookupError, UnicodeError:
             raise Refused(
                 f"{name} is not in the encoding {encoding!r}; write encoding='utf-8'"
             ) from None

@@ -165,7 +165,7 @@ def _python_values(column: Any) -> list[Any]:
         column = column.cast("string").cast("double")
     try:
         return column.to_pylist()
-    except (ValueError, OverflowError):  # Python has no nanoseconds, and no years after 9999
+    except ValueError, OverflowError:  # Python has no nanoseconds, and no years after 9999
         return column.cast("string").to_pylist()
 
 
@@ -376,7 +376,7 @@ def _frame(frame: Any, wanted: Collection[str]) -> Sheet:
 
     try:
         table = pa.table(frame)
-    except (pa.ArrowInvalid, pa.ArrowTypeError):  # a column of pandas with texts and numbers
+    except pa.ArrowInvalid, pa.ArrowTypeError:  # a column of pandas with texts and numbers
         return _values({name: [*frame[name]] for name in frame.columns}, wanted)
     return _arrow(table, "the data frame", wanted)
 

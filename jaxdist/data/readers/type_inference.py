@@ -349,8 +349,8 @@ def _settled(
             f"{_first(cells, odd[0], place)}: {name} holds {cells.texts[odd[0]]}, and {cells.texts[odd[1]]} "
             f"in {_first(cells, odd[1], place)}: {MIXED[kind]}"
         )
-    differ = np.flatnonzero(reading.first != reading.second)
-    if len(fitting) == 2 and len(differ) and way is None:
+    differ = np.flatnonzero(reading.first != reading.second).tolist()
+    if len(fitting) == 2 and differ and way is None:
         return Refused(
             f"{_first(cells, differ[0], place)}: {name} holds {cells.texts[differ[0]]}: {AMBIGUOUS[kind]}"
         )

@@ -105,7 +105,7 @@ def _grids(
         if sheet is not None and sheet not in book.sheet_names:
             raise Refused(f"{name} has no sheet {sheet!r}: it has {', '.join(book.sheet_names)}")
         chosen = book.sheet_names if sheet is None else [sheet]
-        grids = {title: _grid(book.get_sheet_by_name(title)) for title in chosen}
+        grids = {title: _grid(book, title) for title in chosen}
     except CalamineError as error:
         raise Refused(
             f"{name} cannot be read ({error}); save it again, without a password"
@@ -144,10 +144,17 @@ def _only(fitting: list[str], titles: list[str], content: bytes, name: str) -> t
     return title, where
 
 
-def _grid(sheet: Any) -> list[list[Any]]:
+def _grid(book: Any, title: str) -> list[list[Any]]:
     """Returns the cells of a sheet, with vertically merged cells repeated in each of their rows."""
+    from python_calamine import MergedCellsNotSupported
+
+    try:
+        sheet = book.get_sheet_by_name(title, load_merged_cells=True)
+    except MergedCellsNotSupported:  # ODS
+        sheet = book.get_sheet_by_name(title, load_merged_cells=False)
+        return sheet.to_python(skip_empty_area=False)
     grid = sheet.to_python(skip_empty_area=False)
-    for (top, column), (bottom, _) in sheet.merged_cell_ranges or ():
+    for (top, column), (bottom, _) in sheet.merged_cell_ranges:
         for row in grid[top + 1 : bottom + 1]:
             row[column] = grid[top][column]
     return grid

@@ -4,11 +4,9 @@ import itertools
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from jaxdist.utils import terminal
 
-Item = TypeVar("Item")
 INTERVAL_SECONDS = 5.0
 
 
@@ -29,7 +27,7 @@ class Progress:
             terminal.print_line(terminal.printable(f"{self._activity}: {share:.0%}"), sys.stderr)
 
 
-def track(items: Sequence[Item], activity: str) -> Iterator[Item]:
+def track[Item](items: Sequence[Item], activity: str) -> Iterator[Item]:
     """Yields the items, and reports the progress."""
     progress = Progress(activity, len(items))
     for item in items:

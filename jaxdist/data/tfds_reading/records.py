@@ -149,7 +149,7 @@ def _index_tfrecord(file: Path) -> Arrays:
                     raise Refused("wrong checksum")
                 spans.append((start, end))
                 start = end + CHECKSUM_BYTES + HEADER_BYTES
-        except (ValueError, OverflowError, MemoryError):  # a damaged length may be huge
+        except ValueError, OverflowError, MemoryError:  # a damaged length may be huge
             raise Refused(
                 f"{file} is damaged at record {len(spans) + 1:,}: copy the file again"
             ) from None

@@ -60,7 +60,7 @@ class Selection:
             if file.file_format == "array_record":
                 return _readers.read(file, index)
             return _read_span(file, start, end)
-        except (RuntimeError, ValueError, IndexError):
+        except RuntimeError, ValueError, IndexError:
             problem = f"is damaged at record {index + 1:,}: copy the file again"
         except OSError as error:
             problem = f"cannot be read at record {index + 1:,}: {error.strerror} ({file.path})"

@@ -41,7 +41,7 @@ class StreamedRecords:
         self._instructions = instructions
         self._file_format = file_format
         self.sizes = np.array([instruction.take for instruction in instructions], np.int64)
-        self._bounds = np.cumsum([0, *self.sizes])
+        self._bounds = np.cumulative_sum(self.sizes, include_initial=True)
 
         names = [Path(instruction.filename).name for instruction in instructions]
         parts = [(instruction.skip, instruction.take) for instruction in instructions]

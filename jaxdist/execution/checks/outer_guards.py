@@ -37,7 +37,7 @@ def _changes_updates(function: Callable[..., Any], state: Any, params: Params) -
     if isinstance(state, optax.ZeroNansState):
         return False
     try:
-        program = jax.make_jaxpr(lambda *x: function(*x)[0])(params, state, params).jaxpr
+        program = jax.make_jaxpr(lambda *x: function(*x)[0])(params, state, params)
     except TypeError:  # It needs further arguments.
         return True
     return program.outvars != program.invars[: len(program.outvars)]

@@ -11,7 +11,7 @@ from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.loss.batch_axes import resize_shapes, select_examples
 from jaxdist.execution.sharding.batch_layouts import get_layout
 from jaxdist.execution.sharding.worker_axis import count_slices
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.table import REARRANGEMENTS, get_primitive_name
 from jaxdist.jaxprs.traversal import is_literal, propagate, walk_equations
 
@@ -72,9 +72,7 @@ def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:
         )
 
 
-def _list_divisions(
-    program: ClosedJaxpr, axis: str, sizes: Mapping[str, int]
-) -> list[tuple[Sum, float]]:
+def _list_divisions(program: Jaxpr, axis: str, sizes: Mapping[str, int]) -> list[tuple[Sum, float]]:
     """The sums along an axis that a jaxpr divides by a constant, each with that constant."""
     divisions = []
 

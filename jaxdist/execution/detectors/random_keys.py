@@ -8,7 +8,7 @@ from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.loss.batch_axes import resize_shapes, select_examples
 from jaxdist.execution.loss.carried_keys import locate_advanced_keys, locate_keys
 from jaxdist.execution.loss.legacy_keys import legacy_keys
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.jaxprs.questions import draws_numbers
 from jaxdist.jaxprs.table import DRAWS, get_primitive_name
@@ -73,7 +73,7 @@ def _draws_for_examples(step: TracedStep, *, fixed: Collection[int]) -> bool:
     return larger is not None and _list_draws(larger.program, fixed) != draws
 
 
-def _list_draws(program: ClosedJaxpr, fixed: Collection[int]) -> list[tuple[int, ...]]:
+def _list_draws(program: Jaxpr, fixed: Collection[int]) -> list[tuple[int, ...]]:
     """The shapes of the numbers and keys that a loss draws from constants and the `fixed` arguments."""
     is_loss = [i == 0 for i in range(len(program.out_avals))]
     loss, is_read = remove_dead_code(program, is_loss)

@@ -23,7 +23,7 @@ from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.whole_batch.events import Feedback
 from jaxdist.execution.whole_batch.outline import LOSS, Claim, Outline
 from jaxdist.execution.whole_batch.values import Kind
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn, get_array_type
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.editing import (
     list_shapes,
     list_types,
@@ -121,12 +121,12 @@ def find_false_claims(
         # The first call is repeated, which shows the noise of kernels that are not deterministic.
         results = lax.map(call, jnp.array([(0, 0), (0, 0), (1, 1), (0, 1), (1, 0)]))
         compare = partial(_is_false, order_tolerance=order_tolerance, may_take_first=may_take_first)
-        return jnp.stack([*map(compare, claims, results, tolerances)])
+        return jnp.stack([*map(compare, claims, results, tolerances, strict=True)])
 
     return [claim for claim, is_false in zip(claims, probe(run_calls), strict=True) if is_false]
 
 
-def _choose_tolerance(claim: Claim, eps: float, program: ClosedJaxpr) -> float:
+def _choose_tolerance(claim: Claim, eps: float, program: Jaxpr) -> float:
     """What rounds a single example is the same in all calls, and cancels, unless experts move it."""
     value = claim.value
     if value.kind is Kind.EXAMPLES:  # Nothing is known of its sums.
@@ -171,7 +171,7 @@ def _replace_draw(equation: JaxprEqn) -> list[JaxprEqn]:
     return [constant.replace(invars=equation.invars, outvars=equation.outvars)]
 
 
-def _evaluate(program: ClosedJaxpr, arguments: Sequence[Any]) -> list[tuple[Any, Any]]:
+def _evaluate(program: Jaxpr, arguments: Sequence[Any]) -> list[tuple[Any, Any]]:
     """The results of a jaxpr with their magnitudes."""
 
     def wrap(array: Any, *_: Any) -> Value:
@@ -193,7 +193,7 @@ def _evaluate(program: ClosedJaxpr, arguments: Sequence[Any]) -> list[tuple[Any,
     return jax.tree.map(lambda x: jnp.real(jnp.asarray(x)).astype(jnp.float32), results)
 
 
-def _add_magnitudes(program: ClosedJaxpr, equation: JaxprEqn, operands: Sequence[Value]) -> Any:
+def _add_magnitudes(program: Jaxpr, equation: JaxprEqn, operands: Sequence[Value]) -> Any:
     magnitudes = [x.magnitude() for x in operands]
     if get_primitive_name(equation) in ("add", "sub"):
         equation = equation.replace(primitive=lax.add_p)
@@ -202,7 +202,7 @@ def _add_magnitudes(program: ClosedJaxpr, equation: JaxprEqn, operands: Sequence
     return jnp.abs(run_equation(program, equation, magnitudes)[0])
 
 
-def _find_eps(program: ClosedJaxpr) -> float:
+def _find_eps(program: Jaxpr) -> float:
     """The resolution of the coarsest dtype of a jaxpr."""
     avals = [x.aval for equation in walk_equations(program) for x in equation.outvars]
     dtypes = {getattr(x, "dtype", jnp.int32) for x in avals}

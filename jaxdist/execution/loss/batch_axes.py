@@ -51,7 +51,7 @@ def resize_shapes(batch: PyTree, axes: LeafAxes, *, times: int = 1, parts: int =
         return jax.ShapeDtypeStruct(shape, x.dtype)
 
     leaves, structure = jax.tree.flatten(batch)
-    return structure.unflatten(map(resize, leaves, axes))
+    return structure.unflatten(map(resize, leaves, axes, strict=True))
 
 
 def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int) -> None:

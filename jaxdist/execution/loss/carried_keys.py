@@ -14,7 +14,7 @@ import jax.numpy as jnp
 from jaxdist.algorithms.features.partition import xor_keys
 from jaxdist.execution.loss.legacy_keys import find_drawn_sources, legacy_keys
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn, get_array_type, jaxpr_as_fun
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type, jaxpr_as_fun
 from jaxdist.jaxprs.editing import make_slicer
 from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import Sources, propagate, walk_equations
@@ -78,9 +78,7 @@ def locate_keys(weights: Weights, inputs: Inputs) -> dict[int, int]:
     }
 
 
-def locate_advanced_keys(
-    program: ClosedJaxpr, result: Any, positions: dict[int, int]
-) -> dict[int, int]:
+def locate_advanced_keys(program: Jaxpr, result: Any, positions: dict[int, int]) -> dict[int, int]:
     """The position among the results of the loss of each of these keys that it advances."""
     match jax.tree.structure(result).unflatten(range(len(program.out_avals))):
         case _, dict(aux):
@@ -97,7 +95,7 @@ def locate_advanced_keys(
     return advanced
 
 
-def _find_repeated_keys(program: ClosedJaxpr, positions: dict[int, int]) -> list[int]:
+def _find_repeated_keys(program: Jaxpr, positions: dict[int, int]) -> list[int]:
     """The keys from which the loss draws without its own key, and that it uses for nothing else."""
     sources: list[Sources] = [frozenset()] * len(program.in_avals)
     sources[-1] = None  # The key of the loss is last.
@@ -107,7 +105,7 @@ def _find_repeated_keys(program: ClosedJaxpr, positions: dict[int, int]) -> list
     return [i for i in sorted(drawn) if not _is_read_as_numbers(program, positions[i])]
 
 
-def _is_read_as_numbers(program: ClosedJaxpr, position: int) -> bool:
+def _is_read_as_numbers(program: Jaxpr, position: int) -> bool:
     """Whether an argument of uint32 enters a value of another type, other than through a key."""
     readers = []
 

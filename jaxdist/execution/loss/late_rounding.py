@@ -13,7 +13,7 @@ import jax
 import jax.numpy as jnp
 
 from jaxdist.execution.loss.model_calls import Inputs, Weights
-from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs import Jaxpr
 from jaxdist.jaxprs.traversal import Sources, call_traced, find_uses
 from jaxdist.jaxprs.widening import Value, has_narrow_number, run_wide
 
@@ -39,7 +39,7 @@ def call(loss: Callable[..., Any], stored: Arguments, cast: Arguments, key: Any)
 
 
 def _find_exact_tables(
-    program: ClosedJaxpr, stored: Weights, cast: Weights, inputs: Inputs
+    program: Jaxpr, stored: Weights, cast: Weights, inputs: Inputs
 ) -> dict[int, jax.Array]:
     """The stored arrays that are tables, by their position among the arguments of the loss."""
     layout = inputs.layout

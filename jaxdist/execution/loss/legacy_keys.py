@@ -91,8 +91,8 @@ def _find_returned_sources(program: Any, arguments: Sequence[Sources]) -> set[in
 
 def _is_only_wrapped(program: Any, position: int) -> bool:
     """Whether an argument is neither returned as it is, nor read as anything but a key."""
-    variable = program.jaxpr.invars[position]
-    if any(x is variable for x in program.jaxpr.outvars):
+    variable = program.invars[position]
+    if any(x is variable for x in program.outvars):
         return False
 
     for equation in walk_equations(program, None):

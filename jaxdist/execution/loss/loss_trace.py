@@ -14,7 +14,7 @@ from jaxdist import worker
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.declared_metrics import is_declared
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights
-from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
+from jaxdist.jaxprs import Jaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative
 from jaxdist.type_aliases import PyTree
@@ -45,7 +45,7 @@ class LossTrace(NamedTuple):
     """
 
     name: str
-    program: ClosedJaxpr
+    program: Jaxpr
     result: Any
     notes: Notes = Notes()
 
@@ -121,7 +121,7 @@ def check_loss(
     return {key: x for key, x in aux.items() if key != UPDATED and not is_declared(x)}
 
 
-def _trace_gradient(program: ClosedJaxpr, weights: Weights, inputs: Inputs) -> None:
+def _trace_gradient(program: Jaxpr, weights: Weights, inputs: Inputs) -> None:
     rest = jax.tree.leaves((weights.frozen, inputs, jax.eval_shape(lambda: keys.key(0))))
 
     def value(trained: PyTree, rest: list[Any]) -> jax.Array:

@@ -221,7 +221,7 @@ def with_derivative(value: Callable[..., Any], value_and_grad: Callable[..., Any
 def is_own_derivative(equation: JaxprEqn) -> bool:
     """Whether an equation is the `jax.custom_vjp` of `_in_context`, whose derivative is that of its body."""
     is_custom = get_primitive_name(equation) == "custom_vjp_call"
-    return is_custom and list_nested_jaxprs(equation)[0].jaxpr.debug_info.func_filename == __file__
+    return is_custom and list_nested_jaxprs(equation)[0].debug_info.func_filename == __file__
 
 
 def _in_context(loss: Callable[..., Any], wrap: Callable[..., Any]) -> Callable[..., Any]:

@@ -64,7 +64,7 @@ def check_loss_signature(loss_fn: Any, *, of: str = "") -> None:
     arguments, keywords = _select_arguments(loss_fn, "key", "step")
     try:
         inspect.signature(loss_fn).bind("params", "batch", *arguments, **keywords)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         check_function("loss_fn", loss_fn, "params", "batch", "key", of=of)
     _check_default_step(loss_fn)
 
@@ -131,7 +131,7 @@ def _list_further_parameters(function: Any, *, after: int) -> list[Parameter]:
     """The parameters that are still open after some positional arguments."""
     try:
         parameters = inspect.signature(function).parameters.values()
-    except (TypeError, ValueError):  # Some functions written in C have no signature.
+    except TypeError, ValueError:  # Some functions written in C have no signature.
         return [Parameter("args", Parameter.VAR_POSITIONAL)]
     single = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
     return [x for position, x in enumerate(parameters) if position >= after or x.kind not in single]

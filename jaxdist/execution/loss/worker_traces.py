@@ -11,7 +11,7 @@ from jaxdist.execution.loss import after_update, batch_axes
 from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
 from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
-from jaxdist.jaxprs import ClosedJaxpr
+from jaxdist.jaxprs import Jaxpr
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.result_warnings import ignore_warnings
@@ -48,7 +48,7 @@ def trace_before_state(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree
         loss_trace(spec, mesh, params, without_axes(batch, 1))
 
 
-def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> ClosedJaxpr:
+def gradient_trace(spec: StepSpec, mesh: Mesh, params: Params, rows: PyTree) -> Jaxpr:
     """The jaxpr of one worker's gradient; the arguments are those of `loss_trace`."""
     loss_trace(spec, mesh, params, rows)
 

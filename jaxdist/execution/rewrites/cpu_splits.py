@@ -41,14 +41,9 @@ def _rewrite_unstack(params: dict[str, Any], x: jax.ShapeDtypeStruct) -> Replace
 
 
 def _cut(x: jax.Array, sizes: list[int], axis: int) -> list[jax.Array]:
-    starts = _hide_constants([*np.cumsum([0, *sizes[:-1]], dtype=np.int32)])
+    # Without the barrier, XLA would make static slices of these again.
+    starts = lax.optimization_barrier([*np.cumsum([0, *sizes[:-1]], dtype=np.int32)])
     return [
         lax.dynamic_slice_in_dim(x, start, size, axis, allow_negative_indices=False)
         for start, size in zip(starts, sizes, strict=True)
     ]
-
-
-def _hide_constants(numbers: list[np.int32]) -> list[jax.Array]:
-    """A barrier alone is not enough, because XLA of JAX 0.10 removes it before it fuses constants."""
-    zeros = [np.int32(0)] * len(numbers)
-    return lax.cond(lax.optimization_barrier(True), lambda: numbers, lambda: zeros)

@@ -13,7 +13,7 @@ import jax
 
 from jaxdist.execution.rewrites import newton_schulz
 from jaxdist.execution.rewrites.overlap_gradients import hoist_reductions
-from jaxdist.jaxprs import AnyJaxpr, JaxprEqn, Primitive, get_array_type, jaxpr_as_fun
+from jaxdist.jaxprs import Jaxpr, JaxprEqn, Primitive, get_array_type, jaxpr_as_fun
 from jaxdist.jaxprs.editing import list_shapes, replace_equations, trace_equation
 from jaxdist.jaxprs.table import CALLS, CONTROL_FLOW, find_hidden_body, get_primitive_name
 from jaxdist.jaxprs.traversal import call_flat, is_jaxpr, walk_equations
@@ -80,11 +80,11 @@ class _Rewriter:
         self._passes = passes
         self._sums_by_layer = sums_by_layer
         # The original is kept with each result, so that no other jaxpr gets its id.
-        self._jaxprs: dict[int, tuple[AnyJaxpr, AnyJaxpr]] = {}
+        self._jaxprs: dict[int, tuple[Jaxpr, Jaxpr]] = {}
         self._replacements: dict[tuple[Any, ...], JaxprEqn | None] = {}
 
-    def rewrite_jaxpr(self, program: AnyJaxpr) -> Any:
-        """The rewritten jaxpr, which is closed if the original is."""
+    def rewrite_jaxpr(self, program: Jaxpr) -> Any:
+        """The rewritten jaxpr."""
         if id(program) not in self._jaxprs:
             self._jaxprs[id(program)] = (replace_equations(program, self._rewrite_block), program)
         result, _ = self._jaxprs[id(program)]

@@ -65,7 +65,7 @@ def gather(
     flags = {name: params[name] for name in (*_FLAGS, "fill_value")}
 
     def gather_from_shard(shard: jax.Array, indices: jax.Array) -> jax.Array:
-        shard_sizes = tuple(map(min, sizes, shard.shape))
+        shard_sizes = tuple(map(min, sizes, shard.shape, strict=True))
         return lax.gather(shard, indices, numbers, shard_sizes, **flags)
 
     return layout.on_shards(gather_from_shard, (specs.table, specs.indices), specs.rows)

@@ -39,8 +39,6 @@ def constrain(
 
     spec = [*getattr(params["sharding"], "spec", ())]
     spec += [None] * (x.ndim - len(spec))
-    for dimension in params.get("unconstrained_dims", ()):  # JAX 0.12 has them in the spec.
-        spec[dimension] = PartitionSpec.UNCONSTRAINED
     names = {name for name in jax.tree.leaves(spec) if isinstance(name, str)}
     if not names or layout.EXAMPLES in names:
         return None

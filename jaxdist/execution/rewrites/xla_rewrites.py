@@ -5,12 +5,10 @@
 - Matrix products that contract adjacent axes contract one merged axis instead. For the gradient of a dense
   layer with examples `[workers, examples, features]` XLA on CPU would first copy an operand.
 - JAX's attention asks for algorithms that some devices lack; see `product_algorithms`.
-- Large matrix products on CPU get the layout of XLA's fast kernels; see `cpu_products`.
 - The parts of a bucket share their kernels on CPU; see `cpu_splits`.
 - Where results must not depend on the layout of the workers, no product is fused; see `separate_rounding`.
 - Embeddings are looked up shard by shard where XLA would abort; see `sharded_lookup`.
 - A model's constraints on its activations leave the examples spread; see `spread_constraints`.
-- Slices of large bfloat16 arrays on CPU need no float32 copy; see `bfloat16_slices`.
 - cuDNN's attention is called shard by shard; see `sharded_cudnn`.
 - Callbacks and `jax.debug.print` get whole arrays inside a worker; see `host_callbacks`.
 - The gradients of a scan over layers are sent layer by layer; see `overlap_gradients`.
@@ -32,7 +30,6 @@ import jax
 
 from jaxdist.errors import Refused
 from jaxdist.execution.rewrites import (
-    bfloat16_slices,
     cpu_convolutions,
     float32_sums,
     host_callbacks,
@@ -107,7 +104,6 @@ def choose_rules(
         rules[primitives.dot_general_p] = _try_in_order(
             product_algorithms.replace_float16, _merge_contracted_axes
         )
-        rules |= bfloat16_slices.choose_rules()
 
     if spread:
         rules[primitives.gather_p] = _pass_layouts(sharded_lookup.gather, layouts)

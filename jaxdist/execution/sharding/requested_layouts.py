@@ -63,7 +63,7 @@ def jit_init(spec: StateSpec, over_workers: Callable[..., Any]) -> Init:
         program, shapes = trace_flat(partial(initial_state, spec), params)
         shardings = find_requested_shardings(program, reads_constraints=True)
         requests = []
-        for result in program.jaxpr.outvars:
+        for result in program.outvars:
             kind = get_array_type(result)
             sharding = kind.sharding if spec.axes.keeps_types else shardings.get(id(result))
             is_on_host = kind.memory_space is jax.memory.Space.Host

@@ -20,7 +20,7 @@ from jaxdist.execution.sharding.annotations import SPARE
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.state_sharding import default_rule, model_axes
 from jaxdist.execution.trainer import Trainer
-from jaxdist.jaxprs import ClosedJaxpr, jaxpr_as_fun
+from jaxdist.jaxprs import Jaxpr, jaxpr_as_fun
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.processes.global_arrays import on_host
 from jaxdist.type_aliases import Params
@@ -50,7 +50,7 @@ class Conversion(NamedTuple):
 
     def traced(
         self, convert: Callable[[State, State], State], small: list[Any], small_fresh: list[Any]
-    ) -> ClosedJaxpr:
+    ) -> Jaxpr:
         """Traces a resize function, with the values of `small_leaves` of the old and the fresh state."""
 
         def program(state: State, params: Params | None) -> State:
@@ -195,7 +195,7 @@ def _place_like(x: jax.Array, like: Any) -> jax.Array:
 
 
 def _run_in_parts(
-    program: ClosedJaxpr, arguments: list[jax.Array], plan: Conversion, *, donate: bool
+    program: Jaxpr, arguments: list[jax.Array], plan: Conversion, *, donate: bool
 ) -> Iterator[jax.Array]:
     """Runs a jaxpr in up to `PARTS` parts, each of which computes some of its results.
 

@@ -25,7 +25,7 @@ from jaxdist.execution.sharding.axis_types import call_in_mesh
 from jaxdist.execution.sharding.placement import put_global
 from jaxdist.execution.sharding.state_sharding import largest_axis, parameter_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
-from jaxdist.jaxprs import ClosedJaxpr, Literal
+from jaxdist.jaxprs import Jaxpr, Literal
 from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import call_traced, walk_equations
 from jaxdist.type_aliases import PyTree
@@ -45,7 +45,7 @@ class TracedParams:
     """
 
     shapes: PyTree
-    program: ClosedJaxpr
+    program: Jaxpr
 
     @property
     def constants(self) -> list[Any]:
@@ -61,7 +61,7 @@ class TracedParams:
     @property
     def sources(self) -> dict[int, int]:
         """The index among the constants of each parameter that exists already, by its index as a leaf."""
-        jaxpr = self.program.jaxpr
+        jaxpr = self.program
         places = {id(x): i for i, x in enumerate(jaxpr.constvars)}
         return {i: places[id(x)] for i, x in enumerate(jaxpr.outvars) if id(x) in places}
 
@@ -144,7 +144,7 @@ def trace_params(
 
 
 def find_requested_shardings(
-    program: ClosedJaxpr, *, reads_constraints: bool
+    program: Jaxpr, *, reads_constraints: bool
 ) -> dict[int, NamedSharding]:
     """The shardings of `jax.jit(..., out_shardings=...)` and of constraints, by the ids of their results."""
     requested = {}
@@ -166,13 +166,13 @@ def find_requested_shardings(
 
 
 def _add_output_shardings(
-    shapes: PyTree, program: ClosedJaxpr, requested: dict[int, NamedSharding], typed: list[Any]
+    shapes: PyTree, program: Jaxpr, requested: dict[int, NamedSharding], typed: list[Any]
 ) -> PyTree:
     """Gives each parameter the sharding that the function requests for it, or else that of its type."""
     leaves, structure = jax.tree.flatten(shapes)
     sharded = [
         jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=requested.get(id(result), default))
-        for x, result, default in zip(leaves, program.jaxpr.outvars, typed, strict=True)
+        for x, result, default in zip(leaves, program.outvars, typed, strict=True)
     ]
     return jax.tree.unflatten(structure, sharded)
 

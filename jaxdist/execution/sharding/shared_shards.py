@@ -43,7 +43,11 @@ def list_axes(spec: StateSpec, mesh: Mesh | AbstractMesh, state: State) -> list[
     all_shards = jax.tree.map(
         lambda x: shards if x is shared else x, state.shared, is_leaf=lambda x: x is shared
     )
-    return list(map(find_shard_axis, jax.tree.leaves(all_shards), jax.tree.leaves(state.shared)))
+    return list(
+        map(
+            find_shard_axis, jax.tree.leaves(all_shards), jax.tree.leaves(state.shared), strict=True
+        )
+    )
 
 
 def _allows_shards(spec: StateSpec, mesh: Mesh | AbstractMesh) -> bool:
@@ -100,7 +104,7 @@ def add_worker_axis(spec: StateSpec, mesh: Mesh, state: State, shardings: State)
     if not axes:
         return shardings
     leaves, structure = jax.tree.flatten(shardings.shared)
-    sharded = map(_add_to_sharding, leaves, jax.tree.leaves(state.shared), axes)
+    sharded = map(_add_to_sharding, leaves, jax.tree.leaves(state.shared), axes, strict=True)
     return shardings._replace(shared=structure.unflatten(sharded))
 
 

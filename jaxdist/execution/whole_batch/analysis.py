@@ -41,7 +41,7 @@ from jaxdist.execution.whole_batch.values import (
     find_ratio,
     is_inexact,
 )
-from jaxdist.jaxprs import Atom, ClosedJaxpr, Literal, Var
+from jaxdist.jaxprs import Atom, Jaxpr, Literal, Var
 from jaxdist.jaxprs.bodies import can_replace_bodies
 from jaxdist.jaxprs.pairing import pair_equations
 from jaxdist.jaxprs.table import CALLS, KERNELS, count_scan_operands
@@ -75,15 +75,15 @@ class Analysis:
 
     def visit(
         self,
-        whole: ClosedJaxpr,
-        part: ClosedJaxpr | None,
+        whole: Jaxpr,
+        part: Jaxpr | None,
         arguments: Sequence[Value],
         scope: Scope,
     ) -> list[Edge]:
         """The results of a jaxpr."""
-        values: dict[Var, Value] = dict(zip(whole.jaxpr.invars, arguments, strict=True))
-        constants = dict(zip(whole.jaxpr.constvars, whole.consts, strict=True))
-        part_constants = dict(zip(part.jaxpr.constvars, part.consts, strict=True)) if part else {}
+        values: dict[Var, Value] = dict(zip(whole.invars, arguments, strict=True))
+        constants = dict(zip(whole.constvars, whole.consts, strict=True))
+        part_constants = dict(zip(part.constvars, part.consts, strict=True)) if part else {}
 
         def read(atom: Atom, other: Atom | None) -> Value:
             if not isinstance(atom, Literal) and atom in values:
@@ -124,12 +124,12 @@ class Analysis:
             outvars: Any = [None] * len(equation.outvars)
             if other is not None and position is not None and scope.has_shapes:
                 outvars = other.outvars
-            results = [*map(compare_shapes, equation.outvars, outvars)]
+            results = [*map(compare_shapes, equation.outvars, outvars, strict=False)]
             step = Step(equation, partner, edges, results, (*scope.whole, index), scope)
             values.update(zip(equation.outvars, self._apply(step), strict=True))
 
-        others = part and part.jaxpr.outvars
-        return make_edges(whole.jaxpr.outvars, others, RESULTS, part and RESULTS)
+        others = part and part.outvars
+        return make_edges(whole.outvars, others, RESULTS, part and RESULTS)
 
     def take_total(self, edge: Edge) -> Value:
         """The value of an operand for an operation that is not linear in it."""

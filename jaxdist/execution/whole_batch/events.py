@@ -1,7 +1,7 @@
 """The places of a loss at which the parts of a batch need each other, or might."""
 
 from collections.abc import Hashable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from jaxdist.execution.whole_batch.values import Value
 from jaxdist.jaxprs.taps import Tap
@@ -60,7 +60,6 @@ class Doubt(NamedTuple):
 
 
 Event = Total | Feedback | Doubt
-E = TypeVar("E", Total, Feedback, Doubt)
 
 
 def is_inside(event: Event, path: Tap) -> bool:
@@ -95,7 +94,7 @@ class Events:
         """Removes the events inside a body."""
         self._events = {bit: x for bit, x in self._events.items() if not is_inside(x, path)}
 
-    def select(self, kind: type[E], bits: int = -1) -> dict[int, E]:
+    def select[E: (Total, Feedback, Doubt)](self, kind: type[E], bits: int = -1) -> dict[int, E]:
         """The events of one type in a set, by their bits."""
         return {bit: x for bit, x in self._iterate(bits) if isinstance(x, kind)}
 

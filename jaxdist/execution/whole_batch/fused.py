@@ -7,13 +7,13 @@ import jax
 import jax.numpy as jnp
 from jax import lax
 
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.editing import run_with_operands
 from jaxdist.jaxprs.taps import Tap, Tapped
 
 
 def call_fused(
-    program: ClosedJaxpr,
+    program: Jaxpr,
     equation: JaxprEqn,
     operands: list[Any],
     totals: Mapping[Tap, int],

@@ -15,6 +15,7 @@ from jaxdist.execution.whole_batch.edges import Edge
 from jaxdist.execution.whole_batch.events import Doubt, Events, Feedback, Total
 from jaxdist.execution.whole_batch.steps import Scope
 from jaxdist.execution.whole_batch.values import Kind, Value
+from jaxdist.jaxprs import list_input_types
 from jaxdist.jaxprs.taps import Tap, get_tapped_type
 
 LOSS = 0  # Its index among the results.
@@ -193,7 +194,8 @@ def _describe_arguments(part: LossTrace, whole: LossTrace, weights: Weights) -> 
     trained = len(jax.tree.leaves(weights.trained))
     count = len(jax.tree.leaves(weights))
     values = []
-    for i, (x, y) in enumerate(zip(part.program.in_avals, whole.program.in_avals, strict=True)):
+    pairs = zip(list_input_types(part.program), list_input_types(whole.program), strict=True)
+    for i, (x, y) in enumerate(pairs):
         if x.shape != y.shape:
             values.append(Value(Kind.EXAMPLES))
         else:

@@ -180,12 +180,12 @@ class Plan:
         loss, aux = structure.unflatten([results[i] for i in range(len(shapes))])
         return loss, {**aux, OWNS: stack_over_parts({b: owns[b] for b in self.list_totals(later)})}
 
-    def _feed(self, bits: list[int], arguments: list[Any], parts: "Parts") -> Arrays:
+    def _feed(self, bits: list[int], arguments: list[Any], parts: Parts) -> Arrays:
         position = parts.first + parts.number
         return self.programs.compute_feedback(bits, arguments, parts.totals, position)
 
     def _compute_loss(
-        self, results: Arrays, owns: Arrays, arguments: list[Any], parts: "Parts"
+        self, results: Arrays, owns: Arrays, arguments: list[Any], parts: Parts
     ) -> jax.Array:
         def find_term(bit: int) -> jax.Array:
             """A value whose mean over the parts is the total, and has its derivative."""

@@ -15,7 +15,7 @@ from jaxdist.execution.whole_batch.events import Feedback, Total
 from jaxdist.execution.whole_batch.fused import call_fused
 from jaxdist.execution.whole_batch.outline import Outline
 from jaxdist.execution.whole_batch.steps import is_transparent
-from jaxdist.jaxprs import Atom, ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs import Atom, Jaxpr, JaxprEqn, list_input_types
 from jaxdist.jaxprs.editing import Cut, list_types, make_slicer, remove_dead_code, remove_prints
 from jaxdist.jaxprs.taps import Tap, Tapped, get_tapped_shape, get_tapped_type, run_tapped
 from jaxdist.jaxprs.traversal import walk_equations
@@ -40,7 +40,7 @@ class Programs:
       changes_mesh: whether the loss runs under another mesh than the step, such as one with explicit axes.
     """
 
-    def __init__(self, outline: Outline, part: ClosedJaxpr, whole: ClosedJaxpr | None) -> None:
+    def __init__(self, outline: Outline, part: Jaxpr, whole: Jaxpr | None) -> None:
         self.totals = outline.events.select(Total, outline.active)
         self.feedback = outline.feedback
         self.changes_mesh = any(map(is_own_derivative, walk_equations(part, None)))
@@ -106,12 +106,12 @@ class Programs:
     def _run_tail(
         self, cut: Cut, arguments: Sequence[Any], totals: Arrays
     ) -> list[tuple[Value, Atom]]:
-        pairs = zip(arguments, self._whole_trace.in_avals, strict=True)
+        pairs = zip(arguments, list_input_types(self._whole_trace), strict=True)
         inputs = [x if jnp.shape(x) == aval.shape else None for x, aval in pairs]
         inputs += [totals.get(bit) for bit in self.totals]
 
         values = []
-        for i, aval in zip(cut.reads, cut.program.in_avals, strict=True):
+        for i, aval in zip(cut.reads, list_input_types(cut.program), strict=True):
             array = inputs[i]
             if array is None:  # Dead code elimination stops at some calls, which then ignore it.
                 array = jnp.zeros(aval.shape, aval.dtype)
@@ -123,9 +123,9 @@ class Programs:
                     else jnp.broadcast_to(array, aval.shape)
                 )
             values.append(Value(array, is_wide=jax.typeof(array).dtype != aval.dtype))
-        return [*zip(run_wide(cut.program, values), cut.program.jaxpr.outvars, strict=True)]
+        return [*zip(run_wide(cut.program, values), cut.program.outvars, strict=True)]
 
-    def _trace_part(self) -> ClosedJaxpr:
+    def _trace_part(self) -> Jaxpr:
         part = self._part_trace
         wanted = [x.part for x in self.totals.values()]
 
@@ -144,7 +144,7 @@ class Programs:
 
         return jax.make_jaxpr(run_part)(list_types(part), [*self._fed_shapes.values()])
 
-    def _trace_tail(self) -> ClosedJaxpr:
+    def _trace_tail(self) -> Jaxpr:
         whole = self._whole_trace
 
         def get_tap(event: Total | Feedback) -> Tap:

@@ -17,7 +17,7 @@ from jaxdist.execution.whole_batch.values import (
     REDUCED,
     Kind,
 )
-from jaxdist.jaxprs import ClosedJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.bodies import can_replace_bodies
 from jaxdist.jaxprs.pairing import Partner
 from jaxdist.jaxprs.questions import JAX_FOLDER
@@ -87,7 +87,7 @@ def is_transparent(equation: JaxprEqn) -> bool:
     """Whether a call has the derivative of its body, as those of JAX itself do."""
     if can_replace_bodies(equation) or is_own_derivative(equation):
         return True
-    file = str(list_nested_jaxprs(equation)[0].jaxpr.debug_info.func_filename)
+    file = str(list_nested_jaxprs(equation)[0].debug_info.func_filename)
     return get_primitive_name(equation) == "custom_jvp_call" and file.startswith(JAX_FOLDER)
 
 
@@ -135,7 +135,7 @@ def find_accumulation(scan: JaxprEqn, index: int) -> Kind | None:
         is_accumulation = kind is not None and kinds in ([Kind.SHARED], [kind])
         return [kind if is_accumulation else Kind.WHOLE] * len(equation.outvars)
 
-    def run(body: ClosedJaxpr, arguments: list[Kind | None]) -> list[Kind | None]:
+    def run(body: Jaxpr, arguments: list[Kind | None]) -> list[Kind | None]:
         return interpret(body, arguments, apply, lambda *_: None)
 
     constants, _ = count_scan_operands(scan.params)

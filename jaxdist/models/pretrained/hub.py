@@ -31,7 +31,7 @@ def read_json(file: Path) -> dict[str, Any]:
         return {**limits.parsed_json(limits.file_bytes(file, limits.SMALL_FILE_BYTES), file)}
     except Refused:
         raise
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         raise Refused(
             f"{file} cannot be read: expected a model that save_pretrained has written"
         ) from None
@@ -100,7 +100,7 @@ def local_folder(name: str, file: str = CONFIG) -> Path | None:
         from huggingface_hub import try_to_load_from_cache
 
         cached = try_to_load_from_cache(name, file)
-    except (ModuleNotFoundError, ValueError):  # Nothing was downloaded under this name.
+    except ModuleNotFoundError, ValueError:  # Nothing was downloaded under this name.
         return None
     return Path(cached).parent.resolve() if isinstance(cached, str) else None
 

@@ -106,7 +106,7 @@ def files_in(folder: Path) -> list[Path]:
             limits.file_bytes(folder / INDEX, limits.SMALL_FILE_BYTES), INDEX
         )
         files = sorted({folder / Path(name).name for name in index["weight_map"].values()})
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         raise Refused(f"{folder / INDEX} is damaged: copy or download it again") from None
     if missing := [file for file in files if not file.exists()]:
         raise Refused(f"{missing[0]} is missing, which {INDEX} lists: copy or download it again")

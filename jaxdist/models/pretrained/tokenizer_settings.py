@@ -58,7 +58,7 @@ def _content(file: Path) -> Any:
         return text if file.suffix == ".jinja" else {**limits.parsed_json(text, file)}
     except Refused:
         raise
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         raise Refused(f"{file} is damaged: copy or download it again") from None
 
 

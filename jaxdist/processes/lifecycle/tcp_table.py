@@ -54,7 +54,7 @@ def _list_connections(state: str) -> list[Any]:
         return [
             connection for connection in psutil.net_connections("tcp") if connection.status == state
         ]
-    except (OSError, psutil.Error):  # Some systems show connections only to an administrator.
+    except OSError, psutil.Error:  # Some systems show connections only to an administrator.
         return []
 
 

@@ -136,7 +136,7 @@ def _read_reports(server: Server, seconds: float) -> None:
     while server.channel.poll(seconds):
         try:
             report = server.channel.recv_bytes()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             # The server has exited, and its children die with it.
             running_pids = [pid for pid, code in server.exit_codes.items() if code is None]
             server.exit_codes.update(dict.fromkeys(running_pids, -signal.SIGKILL))

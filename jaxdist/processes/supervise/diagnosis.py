@@ -63,7 +63,7 @@ def diagnose_clean_exit(errors_folder: Path, received_signals: list[int]) -> Att
     """Diagnoses an attempt whose processes all exited with 0: the run is done, or was asked to stop."""
     try:
         step = int((errors_folder / protocol.STOPPED).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return AttemptEnd(0, "done", may_restart=False)
 
     cause = f"stopped and saved step {step}" if step else "stopped before the first step"

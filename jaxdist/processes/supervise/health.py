@@ -90,7 +90,7 @@ class _StatusCache:
                 try:
                     self._status = dict(self._read_status())
                     self._read_time = now
-                except (Refused, OSError):
+                except Refused, OSError:
                     self._status = {}
                     self._read_time = time.monotonic()
             return self._status

@@ -79,7 +79,7 @@ class FreezeDetector:
             file = run_files.status_folder(self._folder) / protocol.process_file_name(process)
             status = limits.parsed_json(file.read_bytes(), file)
             version = (status["time"], file.stat().st_mtime_ns)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return self._check_startup(process)
         if status["pid"] != pid:
             return self._check_startup(process)

@@ -202,12 +202,10 @@ def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArgumen
     def bind(*given: Any, **named: Any) -> inspect.BoundArguments:
         return signature.bind(*given, **named)
 
-    marks = {
-        name: NO_DEFAULT for name in signature.parameters if _is_unset(function, signature, name)
-    }
-    if marks:
+    unset = [name for name in signature.parameters if _is_unset(function, signature, name)]
+    if unset:
         hints = get_type_hints(function, include_extras=True)
-        hints |= {name: Annotated[hints[name], x] for name, x in marks.items() if name in hints}
+        hints |= {name: Annotated[hints[name], NO_DEFAULT] for name in unset if name in hints}
         bind.__annotations__ = hints
         # tyro would follow `__wrapped__` to the annotations of the function itself.
         del bind.__wrapped__

@@ -59,7 +59,7 @@ def as_flags(message: str, names: Collection[str], *, switches: Collection[str] 
             return match[0]
         try:
             value = match[3] or ast.literal_eval(match[2])  # A number stays as it is written.
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             return match[0]
         word = name.replace("_", "-")
         if name in switches:

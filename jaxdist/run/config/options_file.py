@@ -217,7 +217,7 @@ def _describe_option(owner: Any, name: str) -> tuple[Any, Any]:
         return type(owner.get(name)), owner.get(name)
     try:
         parameter = inspect.signature(owner).parameters[name]
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return None, None
     hints = get_type_hints(getattr(owner, "func", owner))
     return hints.get(name, type(parameter.default)), parameter.default

@@ -25,7 +25,7 @@ from jaxdist.run.mesh_layout import lay_out, read_workers
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
 from jaxdist.tasks.stored_runs import restore_task
-from jaxdist.type_aliases import ModelT, Resume
+from jaxdist.type_aliases import Resume
 from jaxdist.utils import data_versions, terminal
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import log_of
@@ -34,7 +34,7 @@ from jaxdist.utils.arguments import log_of
 @under_any_mesh
 @signals.end_script_if_stopped()
 @terminal.outlive_reader()
-def train(
+def train[ModelT](
     experiment: Experiment[ModelT],
     workdir: str | os.PathLike[str] | None = None,
     *,

@@ -118,7 +118,7 @@ class Evaluator:
         return is_within_round and (is_last or self.due(step, last=False) is None)
 
     @cached_property
-    def _with_all_steps(self) -> "Evaluator":
+    def _with_all_steps(self) -> Evaluator:
         evaluator = self._build_for(include_open_round(self._trainer))
         evaluator._baseline_metrics = self._baseline_metrics
         return evaluator

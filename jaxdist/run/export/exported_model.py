@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
 from types import ModuleType
-from typing import Any, Generic, NoReturn
+from typing import Any, NoReturn
 
 import jax
 import numpy as np
@@ -17,12 +17,12 @@ from jaxdist.data import aligned_arrays
 from jaxdist.errors import Refused
 from jaxdist.run.export.parameter_names import Name, nest_by_name
 from jaxdist.run.export.portable_programs import load_program, make_shape, serialize_function
-from jaxdist.type_aliases import ModelT, PyTree
+from jaxdist.type_aliases import PyTree
 from jaxdist.utils.any_mesh import under_any_mesh
 
 
 @dataclass(frozen=True, eq=False, repr=False)
-class Model(Generic[ModelT]):
+class Model[ModelT = Any]:
     """A trained model; made by `jd.load_model`.
 
     Attributes:
@@ -50,7 +50,7 @@ class Model(Generic[ModelT]):
     merged: Any = None
     ties: Sequence[Any] = ()
     worker: int | str | None = None
-    head_of: "Callable[[str], Model | None] | None" = None
+    head_of: Callable[[str], Model | None] | None = None
     privacy: str = ""
 
     def __repr__(self) -> str:
@@ -82,7 +82,7 @@ class Model(Generic[ModelT]):
         try:
             # JAX may read the caller's arrays later, when the caller has written the next inputs into them.
             return self._call([*self.data], jax.tree.map(aligned_arrays.constant, inputs))
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             self._check_inputs(inputs)
             raise
 

@@ -44,11 +44,11 @@ from jaxdist.storage import loaded_models, paths, privacy_status
 from jaxdist.storage.run_files import HAS_ALL_STEPS
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.storage.tensor_writing import TYPES
-from jaxdist.type_aliases import ModelOrFunction, ModelT
+from jaxdist.type_aliases import ModelOrFunction
 from jaxdist.utils.any_mesh import under_any_mesh
 
 
-def load_model(
+def load_model[ModelT = Any](
     folder: str | os.PathLike[str],
     *,
     step: int | Literal["best", "newest"] | None = None,
@@ -180,9 +180,9 @@ def _read_run_params(
 def _read_description(root: Path, source: Path) -> dict[str, Any]:
     try:
         return read_about(source)
-    except (NoRoom, Refused):  # The object store has failed for minutes, or the file is too large.
+    except NoRoom, Refused:  # The object store has failed for minutes, or the file is too large.
         raise
-    except (OSError, ValueError):
+    except OSError, ValueError:
         if step_folders.steps(root / CHECKPOINTS):
             raise Refused(
                 f"{root} has checkpoints, but nothing describes their model: run jaxdist export {root} "

@@ -13,10 +13,10 @@ import jax.numpy as jnp
 import numpy as np
 from jax import lax
 
-from jaxdist.jaxprs import AnyJaxpr, JaxprEqn
+from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.editing import run_scan
 from jaxdist.jaxprs.table import ANY_CALLS, count_scan_operands, get_primitive_name
-from jaxdist.jaxprs.traversal import close_jaxpr, interpret, is_jaxpr, list_nested_jaxprs
+from jaxdist.jaxprs.traversal import interpret, is_jaxpr, list_nested_jaxprs
 from jaxdist.utils.keys import is_key
 
 # These primitives change only the type of an array, on a mesh of one device.
@@ -69,7 +69,7 @@ STEPS |= {name: (("axes",), getattr(lax, name)) for name in _REDUCTIONS}
 MOST_CONSTANTS = 10_000
 
 
-def to_operations(jaxpr: AnyJaxpr) -> dict[str, Any] | None:
+def to_operations(jaxpr: Jaxpr) -> dict[str, Any] | None:
     """Converts a jaxpr, closed or not, to JSON; None if it uses a primitive that is not in `STEPS`.
 
     An operand is the index of a value: first come the arguments, then the results of the operations. A
@@ -81,9 +81,9 @@ def to_operations(jaxpr: AnyJaxpr) -> dict[str, Any] | None:
         return None
 
 
-def _record_operations(program: AnyJaxpr) -> dict[str, Any]:
+def _record_operations(program: Jaxpr) -> dict[str, Any]:
     """The JSON of a jaxpr. A `KeyError` says that something in it cannot be stored."""
-    argument_count = len(close_jaxpr(program).in_avals)
+    argument_count = len(program.in_avals)
     recorder = _Recorder(argument_count)
     results = recorder.record_program(program, range(argument_count))
     return {"results": results, "steps": recorder.steps}
@@ -96,7 +96,7 @@ class _Recorder:
         self.steps: list[Any] = []
         self._value_count = argument_count
 
-    def record_program(self, program: AnyJaxpr, operands: Sequence[Any]) -> list[Any]:
+    def record_program(self, program: Jaxpr, operands: Sequence[Any]) -> list[Any]:
         """Appends the operations of a jaxpr, and returns the operands that stand for its results."""
         return interpret(program, operands, self._record_equation, self._record_constant)
 

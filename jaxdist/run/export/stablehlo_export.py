@@ -216,7 +216,7 @@ def _serialize_readout(
     leaves, structure = jax.tree.flatten(state)
 
     def model(data: list[jax.Array], *indices: jax.Array) -> list[jax.Array]:
-        whole_state = jax.tree.unflatten(structure, map(wrapped_like, leaves, data))
+        whole_state = jax.tree.unflatten(structure, map(wrapped_like, leaves, data, strict=True))
         flat = flatten_without_keys(read(spec, mesh, whole_state, *indices))
         # The indices are also results, so that the program keeps them as arguments if it does not need them.
         return [*(x for _, x in flat), *indices]

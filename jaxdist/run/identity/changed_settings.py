@@ -222,7 +222,7 @@ def _describe_values(label: str, old: Any, new: Any) -> str:
 def _are_same_files(old: Any, new: Any) -> bool:
     """Whether two values of an option are two spellings of the same existing paths."""
     if isinstance(old, list) and isinstance(new, list):
-        return len(old) == len(new) and all(map(_are_same_files, old, new))
+        return len(old) == len(new) and all(map(_are_same_files, old, new, strict=True))
     if not (isinstance(old, str) and isinstance(new, str)):
         return False
     return old == new or (

@@ -19,7 +19,7 @@ def identify_checkpoint(folder: Path, step: int | Literal["best"] | None) -> dic
         number = resolve_step(folder, step)
         if number is None:
             number = StoredRun.observe(folder).saved_step
-    except (Refused, FileNotFoundError, NotADirectoryError):
+    except Refused, FileNotFoundError, NotADirectoryError:
         return None
     digest = manifest.read_digest(folder / CHECKPOINTS / str(number))
     if not digest:

@@ -26,7 +26,7 @@ from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
 from jaxdist.execution.whole_batch.plan import Split
 from jaxdist.execution.whole_batch.planning import plan_loss, trace_split
-from jaxdist.jaxprs import ClosedJaxpr, digests
+from jaxdist.jaxprs import Jaxpr, digests
 from jaxdist.jaxprs.questions import Answer, draws_numbers, has_custom_derivative
 from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import trace_flat, walk_equations
@@ -162,7 +162,7 @@ def _split_off_metrics(result: PyTree) -> tuple[PyTree, list[int]]:
     return (value, state_updates), [position for position, flag in enumerate(flags) if flag]
 
 
-def _list_policies(loss: ClosedJaxpr) -> list[Any]:
+def _list_policies(loss: Jaxpr) -> list[Any]:
     return [x.params["policy"] for x in walk_equations(loss) if get_primitive_name(x) == "remat2"]
 
 
@@ -170,7 +170,7 @@ def _is_default_policy(policy: object) -> bool:
     return getattr(policy, "__module__", None) == "jaxdist.models.decoder"
 
 
-def _describe_remat(loss: ClosedJaxpr) -> str:
+def _describe_remat(loss: Jaxpr) -> str:
     """A digest of the policies of all calls of `jax.checkpoint` in a loss; empty if it has none."""
     policies = _list_policies(loss)
     if not policies:
@@ -182,7 +182,7 @@ def _describe_remat(loss: ClosedJaxpr) -> str:
 
 def _trace_with_stand_in(
     result: PyTree, checked: Checked, *, devices: int, compares_keys: bool, only_step: bool = False
-) -> tuple[ClosedJaxpr, Split, Fingerprint]:
+) -> tuple[Jaxpr, Split, Fingerprint]:
     """Traces the step with a dummy loss whose outputs have the shapes of `result`.
 
     Returns:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import jax
 
@@ -39,7 +39,6 @@ from jaxdist.storage import manifest, paths
 from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
 from jaxdist.storage.run_files import QUALITY
 from jaxdist.storage.stored_run import StoredRun
-from jaxdist.type_aliases import ModelT
 from jaxdist.utils.terminal import printable
 
 if TYPE_CHECKING:
@@ -81,7 +80,7 @@ class Shapes:
         return is_module(self.model)
 
 
-class Outcome(NamedTuple, Generic[ModelT]):
+class Outcome[ModelT = Any](NamedTuple):
     """The result of a run. A notebook shows it as the plot in the run's folder.
 
     Attributes:

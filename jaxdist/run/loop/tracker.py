@@ -69,7 +69,7 @@ def open_tracker(
     *,
     after_report_or_save: Callable[[], None] = lambda: None,
     progress: bool = True,
-) -> Iterator["Tracker"]:
+) -> Iterator[Tracker]:
     """Opens the metrics and the checkpoints of a run. Both are on disk when the block ends.
 
     Args:

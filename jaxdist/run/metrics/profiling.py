@@ -51,7 +51,7 @@ class Profiler:
         self._traced = range(0)  # the steps of the trace that is being taken
         self._requested = False
 
-    def __enter__(self) -> "Profiler":
+    def __enter__(self) -> Profiler:
         return self
 
     def __exit__(self, *_: Any) -> None:

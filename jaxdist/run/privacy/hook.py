@@ -43,7 +43,7 @@ from jaxdist.worker import AXIS
 @contextlib.contextmanager
 def open_privacy_hook(
     settings: DPSGD, experiment: Experiment, context: RunContext, init_from: InitFrom
-) -> Iterator["PrivacyHook"]:
+) -> Iterator[PrivacyHook]:
     """Locks and verifies the ledger, before anything else happens."""
     if init_from.folder:
         raise Refused(

@@ -85,7 +85,8 @@ def check_examples_are_separate(trainer: Trainer, state: Any, records: RecordStr
 
 
 def _check_losses(losses: np.ndarray, *, allow: Collection[str]) -> None:
-    aa, bb, ab, ba, *singles = losses.astype(np.float64).reshape(6, PAIRS)
+    by_batch = losses.astype(np.float64).reshape(6, PAIRS)
+    (aa, bb, ab, ba), singles = by_batch[:4], by_batch[4:]
     if not np.isfinite(singles).any():
         raise Refused(
             "the loss is not finite for single examples, whose gradients differential privacy needs; if it "

@@ -3,20 +3,17 @@
 A compiled program is executed without further checks, and a folder may be a copy from somebody else
 (docs/project/decisions.md). So a program is used only if this user signed it, on a machine with the same
 instruction set. JAX itself reads and writes a temporary folder of this process, because it does not write its
-cache atomically, and a process can be killed at any time: JAX 0.10.2 never replaces a truncated entry, and
+cache atomically, and a process can be killed at any time: JAX never replaces a truncated entry, and
 compiles that program again at each start.
 
-JAX expects that all processes of a job find the programs of the first one. On CPU they do not, because XLA
-describes the devices of each process differently, and this description is part of the cache key. So there
-each process keeps its own programs. From JAX 0.11 on it keeps none: in 0.12.1 a program that one process has
-loaded and another has compiled hangs in its first collective.
+Several processes on CPUs have no cache, because a program that one of them has loaded and another has
+compiled hangs in its first collective.
 
 A run in object storage keeps its programs in the user's cache folder on each host, since a signature is valid
 only where the key is.
 """
 
 import contextlib
-import copy
 import hashlib
 import os
 import shutil
@@ -24,7 +21,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
-from types import SimpleNamespace
 
 import jax
 from jax.experimental.compilation_cache import compilation_cache
@@ -32,7 +28,6 @@ from jax.experimental.compilation_cache import compilation_cache
 from jaxdist.processes import coordinator
 from jaxdist.run.record import signatures
 from jaxdist.storage import atomic, home, paths, scratch
-from jaxdist.utils import compat, patches
 
 FOLDER = "compiled"
 CACHE = "jax_compilation_cache_dir"
@@ -86,7 +81,7 @@ def caching_programs(folder: Path) -> Iterator[Callable[[], None]]:
     options = {name: getattr(jax.config, name) for name in (CACHE, *OPTIONS)}
     is_enabled = getattr(jax.config, ENABLED)
     has_cpu_processes = jax.process_count() > 1 and jax.default_backend() == "cpu"
-    if is_enabled and has_cpu_processes and jax.__version_info__ >= (0, 11):
+    if is_enabled and has_cpu_processes:
         _set_options({ENABLED: False})  # This also switches off a cache that the user has set.
         try:
             yield lambda: None
@@ -100,21 +95,13 @@ def caching_programs(folder: Path) -> Iterator[Callable[[], None]]:
         yield lambda: None
         return
 
-    has_own_programs = (
-        has_cpu_processes and not coordinator.is_first() and compat.compiler() is not None
-    )
     store = _open_host_cache(folder) if paths.is_remote(folder) else folder / FOLDER
-    if store is not None and has_own_programs:
-        store = store / f"process_{coordinator.rank_and_size()[0]}"
 
     with contextlib.ExitStack() as stack:
         cache = shared_cache or stack.enter_context(scratch.create_folder())
-        if has_own_programs:
-            stack.enter_context(_writing_in_every_process())
         if store is not None:
             _fetch(store, cache)
-        if not has_cpu_processes:
-            _clear_unless_same(cache)
+        _clear_unless_same(cache)
         stored_names = {file.name for file in cache.iterdir()}
 
         def keep() -> None:
@@ -146,17 +133,6 @@ def _open_host_cache(folder: Path) -> Path | None:
             if other.stat().st_mtime < time.time() - UNUSED_SECONDS:
                 shutil.rmtree(other, ignore_errors=True)
     return programs
-
-
-def _writing_in_every_process() -> contextlib.AbstractContextManager[None]:
-    """In this context JAX caches the programs of this process too. It has no option for that."""
-
-    def as_first(distributed: object) -> SimpleNamespace:
-        state = copy.copy(vars(distributed)["global_state"])
-        state.process_id = 0
-        return SimpleNamespace(**{**vars(distributed), "global_state": state})
-
-    return patches.replaced(compat.compiler(), "distributed", as_first)
 
 
 def _set_options(options: dict[str, object]) -> None:

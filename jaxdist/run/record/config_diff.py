@@ -44,7 +44,7 @@ def compute_checksums(file: bytes) -> str:
     checksums = [hashlib.sha256(file).hexdigest()]
     try:
         tree = _dump_syntax_tree(decode_source(file))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         tree = None
     if tree:
         checksums.append(hashlib.sha256(tree.encode()).hexdigest())
@@ -71,7 +71,7 @@ def _dump_syntax_tree(text: str) -> str | None:
     tree = _parse_without_docstrings(text)
     try:
         return None if tree is None else ast.dump(tree)
-    except (RecursionError, MemoryError):
+    except RecursionError, MemoryError:
         return None
 
 
@@ -84,5 +84,5 @@ def _parse_without_docstrings(text: str) -> ast.Module | None:
                 if starts_with_expression and ast.get_docstring(node, clean=False) is not None:
                     node.body = node.body[1:]
         return tree
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return None

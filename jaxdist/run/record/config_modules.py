@@ -47,7 +47,7 @@ def _list_imports(file: Path) -> Iterator[str]:
     """The names of all modules in the import statements of a file, with their parent packages."""
     try:
         tree = ast.parse(decode_source(file.read_bytes()))
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return
     for node in ast.walk(tree):
         names = []

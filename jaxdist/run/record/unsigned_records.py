@@ -30,7 +30,7 @@ def was_written_here(folder: Path) -> bool:
     try:
         start_time = _read_change_time(folder / RECORD)
         return bool(files) and all(_has_original_time(file, start_time) for file in files)
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return False
 
 

@@ -224,7 +224,7 @@ def table(runs: Mapping[str, Run]) -> str:
         cells = [form(last[key]) if key in last else "-" for key, (_, form) in shown.items()]
         # A blank instead of a star keeps the digits of a column aligned.
         stars = ["*" if name in best.get(key, ()) else " " * bool(ends[key]) for key in shown]
-        rows.append([name, *map(str.__add__, cells, stars)])
+        rows.append([name, *map(str.__add__, cells, stars, strict=True)])
     rows = [[printable(cell) for cell in row] for row in rows]
     return aligned(rows, numbers=range(1, len(rows[0])))
 

@@ -269,7 +269,8 @@ def _join_chosen_values(
         if all(map(math.isfinite, values)):
             point = (x, float(np.mean(values)), deviation(values))
         points.setdefault(setting.entry, []).append(point)
-    return [Line(entry, *np.array(sorted(line), float).T) for entry, line in points.items()]
+    columns = {entry: np.array(sorted(line), float).T for entry, line in points.items()}
+    return [Line(entry, x, mean, spread) for entry, (x, mean, spread) in columns.items()]
 
 
 def list_chosen_values(group: Group, metric: str) -> list[float]:

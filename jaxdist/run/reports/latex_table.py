@@ -50,7 +50,7 @@ def as_latex(table: Table, names: Names, *, has_math: bool = False) -> str:
     rows = [[format_label(names.title or "run"), *heads]]
     for i, cells in table.rows:
         bold = [texts[i] in winners for winners in best]
-        rows.append([format_label(texts[i]), *map(_cell, cells, table.forms, bold)])
+        rows.append([format_label(texts[i]), *map(_cell, cells, table.forms, bold, strict=True)])
     head, *body = [f"{' & '.join(row)} \\\\" for row in rows]
     lines = [
         r"% Mean and standard deviation over the seeds. Needs \usepackage{booktabs}.",

@@ -231,7 +231,9 @@ def _exact(value: float) -> str:
 
 def as_plain_text(table: Table, names: Sequence[str]) -> str:
     """The table for a terminal; see `as_csv`."""
-    rows = [[names[group], *map(cell, cells, table.forms)] for group, cells in table.rows]
+    rows = [
+        [names[group], *map(cell, cells, table.forms, strict=True)] for group, cells in table.rows
+    ]
     rows = [[*map(printable, row)] for row in (["run", *table.heads], *rows)]
     cells = {head: column for head, *column in zip(*rows, strict=True)}
     # The worst worker is left out if it has the readout's value in every row.
@@ -246,7 +248,7 @@ def as_markdown(table: Table, names: Sequence[str], warnings: Sequence[str] = ()
     """The table in Markdown, followed by the warnings of its runs; see `as_csv`."""
     rows = [["run", *table.heads], ["---", *["---:"] * len(table.heads)]]
     for group, cells in table.rows:
-        rows.append([names[group], *map(cell, cells, table.forms)])
+        rows.append([names[group], *map(cell, cells, table.forms, strict=True)])
     text = "".join(f"| {' | '.join(map(_plain, row))} |\n" for row in rows)
     if table.caption:
         text += f"\n{_plain(table.caption)}\n"

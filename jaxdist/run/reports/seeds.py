@@ -144,7 +144,7 @@ def shorten_paths(paths: Sequence[str]) -> dict[str, str]:
                 return "/".join(names[-size:])
         return "/".join(names)
 
-    return dict(zip(paths, map(short, paths, below), strict=True))
+    return dict(zip(paths, map(short, paths, below, strict=True), strict=True))
 
 
 def _shared(sequences: Sequence[Sequence[str]]) -> int:

@@ -46,7 +46,7 @@ def open_site_hook(
     *,
     overwrites: bool = False,
     check_limits: Callable[[Config], None] | None = None,
-) -> Iterator["SiteHook"]:
+) -> Iterator[SiteHook]:
     """Locks the number of this site in the shared folder, and agrees with the others on the inputs.
 
     `budget()` returns the privacy budget of the prepared run, if it has one. If the run `overwrites` another,

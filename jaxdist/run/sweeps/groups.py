@@ -151,7 +151,7 @@ def _can_be_mapped(group: Group, configs: Sequence[Config]) -> bool:
     )
     try:
         jax.eval_shape(step, group.constants, state, experiment.task.stream.batch(0))
-    except (TypeError, ValueError, NotImplementedError, NameError):
+    except TypeError, ValueError, NotImplementedError, NameError:
         return False
     return True
 
@@ -204,8 +204,10 @@ def _compile_once(
 ) -> list[Callable[..., Any]]:
     """Jits a function of each run, which keeps the classes of its run but shares its program."""
     classes = [member.classes for member in members]
-    shared = hoisted_constants.compiled_once([*map(convert_function, functions, classes)])
-    return [*map(convert_function, shared, map(node_classes.invert, classes))]
+    shared = hoisted_constants.compiled_once(
+        [*map(convert_function, functions, classes, strict=True)]
+    )
+    return [*map(convert_function, shared, map(node_classes.invert, classes), strict=True)]
 
 
 def _started(start: Callable[..., Any], params: Any) -> Any:

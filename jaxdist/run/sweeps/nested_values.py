@@ -55,7 +55,7 @@ def list_defaults(function: Callable[..., Any], *, without: Mapping[str, Any]) -
     """
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return {}
     recipe = get_recipe(function, without)
     defaults = {

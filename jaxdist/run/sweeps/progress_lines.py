@@ -2,15 +2,13 @@
 
 import time
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from jaxdist.type_aliases import Log
 
 SECONDS = 5.0
-Item = TypeVar("Item")
 
 
-def with_progress(items: Sequence[Item], doing: str, log: Log) -> Iterator[Item]:
+def with_progress[Item](items: Sequence[Item], doing: str, log: Log) -> Iterator[Item]:
     """Yields the items in order, and logs how many are done.
 
     >>> [*with_progress([1, 2], "reading the config of each run", print)]

@@ -134,7 +134,7 @@ def table_of(
             for key in ("loss", *ends)
         ]
         stars = ["", *("*" if name in best.get(key, ()) else "" for key in ends)]
-        rows.append([name, str(len(values)), *map(str.__add__, cells, stars)])
+        rows.append([name, str(len(values)), *map(str.__add__, cells, stars, strict=True)])
     if until:
         costs = ["reached by", f"steps until {until.value:g}"]
         cells = [

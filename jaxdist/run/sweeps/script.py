@@ -171,7 +171,7 @@ def _list_parameters(function: Callable[..., Any], keywords: Mapping[str, Any]) 
     """The names that a function takes. One with `**keywords`, or without a signature, takes all of these."""
     try:
         parameters = inspect.signature(function).parameters
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return list(keywords)
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return [*parameters, *keywords]

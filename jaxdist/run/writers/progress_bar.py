@@ -24,7 +24,7 @@ LINE_SECONDS = 9.5  # maximum time between two lines, unless a step takes longer
 
 
 @contextlib.contextmanager
-def shown(run: Run) -> Iterator["ProgressLines"]:
+def shown(run: Run) -> Iterator[ProgressLines]:
     """Shows progress as lines on stderr, on a terminal with a bar below them; in a notebook only a bar."""
     if notebooks.is_in_notebook():
         with contextlib.closing(NotebookBar(run)) as output:

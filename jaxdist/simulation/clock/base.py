@@ -184,7 +184,7 @@ def check_seconds(name: str, value: Any, *, write: str) -> None:
         wrong = [
             x for x in np.ravel(np.asarray(value, np.float64)).tolist() if not 0 < x < math.inf
         ]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         wrong = [value]
     if wrong:
         raise Refused(

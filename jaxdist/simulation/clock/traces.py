@@ -208,7 +208,7 @@ def _window(window: Any, workers: int, write: str) -> Window:
         worker, begin, end = window
         if worker in range(workers) and 0 <= begin < end and begin < math.inf:
             return int(worker), float(begin), float(end)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         pass
     raise Refused(
         f"{window!r}: expected (worker, begin_seconds, end_seconds) with a worker below {workers} and "

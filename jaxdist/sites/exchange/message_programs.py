@@ -136,7 +136,7 @@ class Coding:
         shapes, structure = jax.tree.flatten(like)
 
         def uncut_leaves(sliced: list[jax.Array]) -> list[jax.Array]:
-            return list(map(slicing.uncut, sliced, shapes))
+            return list(map(slicing.uncut, sliced, shapes, strict=True))
 
         leaves = self._workers.call_in_worker(uncut_leaves, sliced)
         return self._workers.shard(structure.unflatten(leaves))

@@ -189,5 +189,5 @@ def _aggregate_in_passes(
         results = run_pass(totals)
         totals = next(results)[1]
         for _, terms in results:
-            totals = [*map(jnp.add, totals, terms)]
+            totals = [*map(jnp.add, totals, terms, strict=True)]
     return votes.join_blocks(result for result, _ in run_pass(totals))

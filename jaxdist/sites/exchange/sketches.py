@@ -89,7 +89,9 @@ def _sum_together(terms: list[jax.Array]) -> jax.Array:
     if short_axes:
         _, axis = min(short_axes)
         zeros = [jnp.float32(0)] * len(terms)
-        terms = jax.lax.reduce(terms, zeros, lambda a, b: list(map(jnp.add, a, b)), (axis,))
+        terms = jax.lax.reduce(
+            terms, zeros, lambda a, b: list(map(jnp.add, a, b, strict=True)), (axis,)
+        )
     return jnp.stack([x.sum() for x in terms])
 
 

@@ -86,7 +86,7 @@ class SpooledRows:
     def _put_on_devices(
         self, shards: Iterable[np.ndarray], shape: tuple[int, ...], sharding: jax.sharding.Sharding
     ) -> jax.Array:
-        arrays = [*map(jax.device_put, shards, self._devices)]
+        arrays = [*map(jax.device_put, shards, self._devices, strict=False)]
         return jax.make_array_from_single_device_arrays(shape, sharding, arrays)
 
 

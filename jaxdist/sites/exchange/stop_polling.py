@@ -6,14 +6,12 @@ import threading
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Executor, Future
-from typing import Any, TypeVar
+from typing import Any
 
 from jaxdist.processes import coordinator, keepalive
 from jaxdist.processes.interruption import GRACE_SECONDS, POLL_SECONDS
 from jaxdist.storage import transfers
 from jaxdist.type_aliases import StopRequested
-
-Result = TypeVar("Result")
 
 
 class StopPolling:
@@ -35,7 +33,7 @@ class StopPolling:
         self._stop = stop
         self._next_poll = time.monotonic() + GRACE_SECONDS
 
-    def submit(self, pool: Executor, work: Callable[[], Result]) -> Future[Result]:
+    def submit[Result](self, pool: Executor, work: Callable[[], Result]) -> Future[Result]:
         """Starts work whose transfers `abandon` breaks off."""
         context = contextvars.copy_context()
         context.run(transfers.ABANDON.set, self._is_abandoned)

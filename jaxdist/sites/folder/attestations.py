@@ -64,7 +64,7 @@ def read_attestation(update: CountedUpdate) -> Attestation | None:
         fields = json.loads(data)
         guarantee = Guarantee(*map(float, fields["guarantee"])) if fields["guarantee"] else None
         return Attestation(fields["previous"], guarantee)
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise Refused(
             f"site {update.site} has signed an update for round {update.number} that jaxdist has not written"
         ) from None

@@ -79,7 +79,7 @@ def find_key(root: Path, folder: Path, key_file: Path | None) -> bytes | None:
 def _read_note(folder: Path, name: str) -> str:
     try:
         return paths.read(folder / name).decode(errors="replace")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
 
 

@@ -94,7 +94,7 @@ def verify_records(run: Path, signer: Signer) -> Iterator[Round]:
         file = run / SIGNED_ROUNDS / str(number)
         try:
             record = _parse_record(shared, number, paths.read(file))
-        except (FileNotFoundError, Invalid):
+        except FileNotFoundError, Invalid:
             raise Refused(
                 f"{file} is missing, or no member has signed it for this round: copy it from another site"
             ) from None

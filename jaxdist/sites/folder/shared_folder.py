@@ -207,7 +207,7 @@ class Shared:
         """Reads a file as it is."""
         try:
             data = paths.read(self.path(name))
-        except (IsADirectoryError, NotADirectoryError):
+        except IsADirectoryError, NotADirectoryError:
             raise Invalid(f"{self.path(name)} is not a file") from None
         except OSError as error:
             if error.errno == errno.ESTALE:  # NFS reports this if another host removes an open file

@@ -66,7 +66,7 @@ class Transport:
         if paths.is_remote(self._shared.root):
             self._shared.write_plain(f"{RETURNING}/keep", b"")
 
-    def run(self, procedure: requests.Procedure[requests.Result]) -> requests.Result:
+    def run[Result](self, procedure: requests.Procedure[Result]) -> Result:
         """Carries out a procedure that uses only the store."""
         answer = None
         while True:
@@ -170,6 +170,6 @@ class Transport:
         for site in self._shared.list_numbers(RETURNING):
             try:
                 numbers[site] = int(paths.read(self._shared.path(f"{RETURNING}/{site}")))
-            except (FileNotFoundError, ValueError):
+            except FileNotFoundError, ValueError:
                 continue
         return numbers

@@ -13,7 +13,7 @@ from jaxdist.execution import program
 from jaxdist.execution.options import Execution
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.trainer import Trainer
-from jaxdist.jaxprs import ClosedJaxpr, digests
+from jaxdist.jaxprs import Jaxpr, digests
 from jaxdist.jaxprs.traversal import walk_constants
 from jaxdist.sites.exchange import optimizer_keys
 from jaxdist.sites.exchange.outer_programs import OuterPrograms
@@ -98,7 +98,7 @@ def _move_to_one_device(workers: SiteWorkers, count: int) -> SiteWorkers:
 
 def _trace_local_optimizer(
     workers: SiteWorkers, params: Params, state: State, are_keys: list[bool]
-) -> tuple[ClosedJaxpr, ClosedJaxpr]:
+) -> tuple[Jaxpr, Jaxpr]:
     """Traces the algorithm's `init` and one local step, and returns both jaxprs."""
     algorithm = workers.algorithm
 

@@ -5,7 +5,7 @@ When a site is asked to stop, any request that needs the store or waits for it m
 """
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jaxdist.sites.protocol.records import (
     CountedUpdate,
@@ -16,8 +16,7 @@ from jaxdist.sites.protocol.records import (
     Round,
 )
 
-Result = TypeVar("Result")
-Procedure = Generator[Any, Any, Result]
+type Procedure[Result] = Generator[Any, Any, Result]
 
 # The folders of the store, under the names that released versions have given them.
 ROUNDS = "members"

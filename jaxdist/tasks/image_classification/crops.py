@@ -45,7 +45,7 @@ def random_box(
     """
     for _ in range(10):
         area = draw.uniform(smallest, AREA[1]) * width * height
-        ratio = np.exp(draw.uniform(*np.log(RATIO)))
+        ratio = np.exp(draw.uniform(np.log(RATIO[0]), np.log(RATIO[1])))
         across, down = (area * ratio) ** 0.5, (area / ratio) ** 0.5
         if across <= width and down <= height:
             left, upper = draw.uniform(0, width - across), draw.uniform(0, height - down)

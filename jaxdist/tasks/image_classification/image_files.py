@@ -48,7 +48,7 @@ class ImageFiles:
     def __getitems__(self, rows: Sequence[int]) -> list[dict[str, Any]]:
         return [{"image": self.folder / self.files[row], "label": self.labels[row]} for row in rows]
 
-    def take(self, rows: np.ndarray) -> "ImageFiles":
+    def take(self, rows: np.ndarray) -> ImageFiles:
         """Some of the images, by their indices."""
         files = [self.files[int(row)] for row in rows]
         return ImageFiles(self.folder, files, self.labels[rows], self.classes)

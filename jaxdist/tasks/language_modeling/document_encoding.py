@@ -4,7 +4,7 @@ import hashlib
 import itertools
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -19,8 +19,6 @@ WORD_END = re.compile(r"\S(?=\s)")
 # Hardly any tokenizer has a token that spans a cut between these characters.
 PLAIN_CUT = re.compile(r"\S |[^\W_]\n")
 UNCOUNTED = -1  # the overlap after a cut that is guessed
-
-Item = TypeVar("Item")
 
 
 class WrongGuessError(Exception):
@@ -162,7 +160,9 @@ def complete_digest(
     arrays["digests"] = np.frombuffer(digest.digest()[:8], np.uint64)
 
 
-def make_batches(items: Iterable[Item], measure: Callable[[Item], int]) -> Iterator[list[Item]]:
+def make_batches[Item](
+    items: Iterable[Item], measure: Callable[[Item], int]
+) -> Iterator[list[Item]]:
     """Groups texts by their lengths, so that a tokenizer works on several at once, in bounded memory."""
     batch, size = [], 0
     for item in items:

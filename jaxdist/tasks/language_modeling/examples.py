@@ -5,7 +5,7 @@ import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.records import PLAIN, Record
@@ -17,7 +17,6 @@ from jaxdist.tasks.language_modeling.sources import Source
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils import data_versions
 
-Example = TypeVar("Example")
 Columns = tuple[str, ...]
 TEXT, MESSAGES = ("text",), ("messages",)
 # The fields of each kind of chat. Of several fields, the last has the answer and the others the prompt.
@@ -63,7 +62,7 @@ class Reader:
         self.bad_records = BadRecords(options.skip_bad_records)
         self.follows_marks = data_versions.get_version() != data_versions.FIRST
 
-    def make_part_reader(self) -> "Reader":
+    def make_part_reader(self) -> Reader:
         """A reader for a part of the source. Its bad records are judged when its summary is merged."""
         reader = Reader(Source([]), self.options._replace(skip_bad_records=sys.maxsize))
         reader.follows_marks = self.follows_marks
@@ -127,7 +126,7 @@ class Reader:
 
         return self._convert_records(records, make_document)
 
-    def chats(
+    def chats[Example](
         self, records: Iterable[Record], convert: Callable[[Chat], Example]
     ) -> Iterator[Example]:
         """The result of `convert(chat)` for each chat that is not marked as bad."""
@@ -184,7 +183,7 @@ class Reader:
             lines.append(f"these fields of the records are not used: {list_names(unused, 20)}")
         return lines
 
-    def _convert_records(
+    def _convert_records[Example](
         self, records: Iterable[Record], convert: Callable[[Record], Example | None]
     ) -> Iterator[Example]:
         """Converts the usable records. Once too many are bad, the rest are only checked for the error."""

@@ -8,7 +8,6 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.execution.rewrites import bfloat16_slices, rewriter, xla_rewrites
 from jaxdist.models import lora
 from jaxdist.models.gpt import GPT
 from jaxdist.models.llama import Llama
@@ -56,22 +55,10 @@ def generate(
         )
     if isinstance(model, Llama):  # the cache has a place for every position of the context
         model = model.clone(context=start.shape[1] + length)
-    return _generate(model, length, top, params, start, key, jnp.float32(temperature))
+    return _sample(model, length, top, params, start, key, jnp.float32(temperature))
 
 
 @partial(jax.jit, static_argnums=(0, 1, 2))
-def _generate(model: Any, length: int, top: int | None, params: Any, *args: jax.Array) -> jax.Array:
-    sample = partial(_sample, model, length, top)
-    has_bfloat16 = any(x.dtype == jnp.bfloat16 for x in jax.tree.leaves(params))
-    if (
-        has_bfloat16
-        and jax.default_backend() == "cpu"
-        and xla_rewrites.is_enabled(reproducible=False)
-    ):
-        sample = rewriter.apply_rewrites(sample, bfloat16_slices.choose_rules())
-    return sample(params, *args)
-
-
 def _sample(
     model: Any,
     length: int,

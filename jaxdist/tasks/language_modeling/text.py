@@ -48,7 +48,7 @@ def load(
     The default text is the Python language reference, which `help("for")` shows: the module
     `pydoc_data.topics` of CPython, in the order of its topics. Nothing is downloaded. Some topics contain
     others, so a paragraph that has come before is left out. Another version of Python has another text:
-    results are comparable only between equal versions. Size: 373 kB in Python 3.11.7. License: that of Python
+    results are comparable only between equal versions. Size: 477 kB in Python 3.14.8. License: that of Python
     (PSF-2.0).
 
     Args:

@@ -137,7 +137,7 @@ def make_blocks(files: Iterable[Parts]) -> Iterator[Block]:
 
 def encode_blocks(
     blocks: Iterator[Block], reader: Reader, encoding: Encoding, *, may_send: bool
-) -> Generator[list[Encoded], None, None]:
+) -> Generator[list[Encoded]]:
     """The results of blocks in their order. Without `may_send` they cannot go to other processes."""
     errors: list[Exception] = []
 

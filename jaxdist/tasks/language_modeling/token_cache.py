@@ -193,7 +193,7 @@ class _Builder:
 
     def _tokenize(
         self, journal: ArrayJournal, starts: dict[int, Position | None]
-    ) -> Generator[Encoded, None, None]:
+    ) -> Generator[Encoded]:
         """The segments of some files, each from its position on."""
         files = self._reader.source.files
         if files:

@@ -80,4 +80,6 @@ def remarks(
 
 def _is_repeated(table: Any, token: int) -> bool:
     """Whether another token has the same embedding, as reserved ones do. Reads only NumPy arrays."""
-    return isinstance(table, np.ndarray) and (table[:, :16] == table[token, :16]).all(1).sum() > 1
+    if not isinstance(table, np.ndarray):
+        return False
+    return int((table[:, :16] == table[token, :16]).all(1).sum()) > 1

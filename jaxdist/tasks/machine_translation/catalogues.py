@@ -102,7 +102,7 @@ def _messages(catalogue: Catalogue, encoding: str | None) -> Iterator[tuple[str,
             yield from _of_jed(limits.parsed_json(catalogue.content, catalogue.place))
         except Refused:
             raise
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             raise Refused(f"{catalogue.place} is not a translation catalog") from None
         return
     try:
@@ -158,7 +158,7 @@ def _packed(file: Path) -> Iterator[Catalogue]:
                 )
                 place, content = f"{file.name}/{name}", archive.read(name)
                 yield Catalogue(_language(name), place, str(file), content)
-    except (OSError, zipfile.BadZipFile):
+    except OSError, zipfile.BadZipFile:
         raise Refused(f"{file} is damaged; download it again") from None
 
 

@@ -94,7 +94,7 @@ class BoxedFiles:
         labels = [self.label[self.rows_of(i)] for i in range(len(self))]
         return np.array([np.bincount(x).argmax() if len(x) else len(self.classes) for x in labels])
 
-    def take(self, pictures: np.ndarray) -> "BoxedFiles":
+    def take(self, pictures: np.ndarray) -> BoxedFiles:
         """Some of the images, by their indices."""
         spans = [np.arange(len(self.label))[self.rows_of(int(i))] for i in pictures]
         rows = np.concatenate([np.arange(0), *spans])

@@ -53,7 +53,7 @@ class PreparedBoxes:
         """The boxes of a batch, see `jaxdist.tasks.object_detection.boxes.crop_boxes`."""
         return boxes.crop_boxes(examples, regions, most=MOST)
 
-    def take(self, pictures: np.ndarray) -> "PreparedBoxes":
+    def take(self, pictures: np.ndarray) -> PreparedBoxes:
         """Some of the images, by their indices."""
         return PreparedBoxes(self.source, self.rows[pictures], self.classes)
 

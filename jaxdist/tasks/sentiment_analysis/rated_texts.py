@@ -70,7 +70,7 @@ class RatedTexts(NamedTuple):
     test: np.ndarray
     read: Sequence[str] = ()
 
-    def take(self, rows: np.ndarray) -> "RatedTexts":
+    def take(self, rows: np.ndarray) -> RatedTexts:
         """Some of the texts, by their indices."""
         texts = [self.texts[i] for i in rows.tolist()]
         arrays = {name: getattr(self, name)[rows] for name in ("targets", "source", "test")}
@@ -100,7 +100,7 @@ def vader(file: str | os.PathLike[str] | None = None) -> RatedTexts:
         with tarfile.open(fileobj=io.BytesIO(content)) as archive:
             members = {name.rsplit("/", 1)[-1]: name for name in archive.getnames()}
             tables = [_member(archive, members[name]) for name in SOURCES.values()]
-    except (OSError, tarfile.TarError, StopIteration, KeyError):
+    except OSError, tarfile.TarError, StopIteration, KeyError:
         raise Refused(
             f"{path} is not the source distribution of vaderSentiment 3.3.2, which has the rated sentences: "
             f"run {DOWNLOAD}"

@@ -146,7 +146,7 @@ class Columns(NamedTuple):
         }
 
     @classmethod
-    def from_json(cls, made: Mapping[str, Any]) -> "Columns":
+    def from_json(cls, made: Mapping[str, Any]) -> Columns:
         """Reads what `to_json` has written."""
         features = (Feature(**{**x, "texts": tuple(x["texts"])}) for x in made["described"])
         return cls(tuple(features), Locale(**made["style"]), tuple(made["missing"]))

@@ -53,7 +53,7 @@ class Label(NamedTuple):
         return {**self._asdict(), "classes": [*self.classes]}
 
     @classmethod
-    def from_json(cls, made: Mapping[str, Any]) -> "Label":
+    def from_json(cls, made: Mapping[str, Any]) -> Label:
         """Reads what `to_json` has written."""
         fields = {name: made[name] for name in cls._fields if name in made}
         return cls(**{**fields, "classes": tuple(made["classes"])})

@@ -106,12 +106,10 @@ def _linear(
             }
         if len(np.unique(y)) < 2:
             return {}
-        fitted = LogisticRegression(max_iter=200)
-        has_alpha = "alpha" in fitted.get_params()  # since scikit-learn 1.10, which deprecates C
-        fitted.set_params(**({"alpha": strength} if has_alpha else {"C": 1 / strength}))
+        fitted = LogisticRegression(alpha=strength, max_iter=200)
         fitted.fit(x, y, sample_weight=None if weights is None else weights[y])
     result = np.zeros((len(features), len(label.classes)))
-    result[:, fitted.classes_] = fitted.predict_proba(features)
+    result[:, np.unique(y)] = fitted.predict_proba(features)
     return {name: result}
 
 

@@ -446,7 +446,7 @@ def _class_weights(loaded: Dataset, exchange: dataset.Exchange) -> np.ndarray:
     mine = np.bincount(
         loaded.targets[np.concatenate(loaded.shares.train)], minlength=len(loaded.label.classes)
     )
-    counts = np.sum(exchange("rows of classes", mine.tolist()), axis=0)
+    counts = np.array(exchange("rows of classes", mine.tolist())).sum(axis=0)
     return counts.sum() / np.count_nonzero(counts) / np.maximum(counts, 1)
 
 

@@ -110,12 +110,7 @@ def test_a_killed_process_is_started_again_and_the_run_ends_bit_for_bit_the_same
     assert same_as(whole, tmp_path / "run")
 
 
-def programs(folder):
-    """The compiled steps of all processes; a file that is written again has another number."""
-    return {file: file.stat().st_ino for file in (folder / "compiled").glob("**/jit_stepped*")}
-
-
-def test_after_any_kill_all_processes_restart_at_once_without_compiling(tmp_path):
+def test_after_any_kill_all_processes_restart_at_once(tmp_path):
     """How long it takes until the next step depends on the machine: `benchmarks.soak` measures it."""
     config, folder = runs.small(tmp_path), tmp_path / "run"
     workers = ("--workers", "6", "--topology", "6")
@@ -132,12 +127,7 @@ def test_after_any_kill_all_processes_restart_at_once_without_compiling(tmp_path
         runs.until(stepping(folder, attempt + 1))
         failed, again = [e["time"] - killed for e in runs.events(folder)[-2:]]
         assert 0 <= failed <= again < failed + 0.5
-        if not attempt:
-            compiled = programs(folder)
-    # From JAX 0.11 on, several CPU processes must not use a cache (see compiled_programs.py).
-    folders = {"compiled", "process_1", "process_2"} if jax.__version_info__ < (0, 11) else set()
-    assert {file.parent.name for file in compiled} == folders
-    assert programs(folder) == compiled
+    assert not list(folder.glob("compiled/*"))  # With a cache, CPU processes could hang.
     code, _, err = runs.ended(process)
     assert code == 0, err
     assert err.count("died of SIGKILL; restart") == 2

@@ -2,7 +2,7 @@
 
 The command takes each release from the git history, and writes `shipped.tar.xz`. Each run in it was killed
 before its end. `NAME.jsonl` has the last metrics of the same run when nobody kills it.
-The first releases need Python 3.11 and the package lazy_loader.
+The first releases need Python 3.11 with their own dependencies, and the package lazy_loader.
 """
 
 import contextlib

@@ -180,9 +180,9 @@ def test_what_the_run_knows_itself_is_not_given_to_wandb():
 
 def test_the_extras_require_the_release_of_wandb_that_uploads_resumed_runs():
     extras = tomllib.loads((runs.ROOT / "pyproject.toml").read_text())["project"]
-    needed = f"wandb>={RELEASE}"
-    assert needed in extras["optional-dependencies"]["wandb"]
-    assert f"pip install '{needed}'" in outdated("0.28.0")
+    (required,) = extras["optional-dependencies"]["wandb"]
+    assert not outdated(required.removeprefix("wandb>="))
+    assert f"pip install 'wandb>={RELEASE}'" in outdated("0.28.0")
     assert not any(map(outdated, ("0.28.1", "0.29", "1.0.0rc1")))
 
 

@@ -42,7 +42,7 @@ def library() -> Any:
     """
     try:
         import soundfile
-    except (ImportError, OSError):
+    except ImportError, OSError:
         raise Refused(
             "reading audio needs the package soundfile: run pip install 'jaxdist[speech]'"
         ) from None

@@ -35,7 +35,7 @@ class Recordings:
     def __len__(self) -> int:
         return len(self.files)
 
-    def take(self, rows: np.ndarray) -> "Recordings":
+    def take(self, rows: np.ndarray) -> Recordings:
         """Some of the recordings, by their indices."""
         chosen = [int(row) for row in rows]
         return Recordings(

@@ -34,7 +34,7 @@ class Window(NamedTuple):
         """The capacity for characters: 16 per second, a rate that few speakers reach on average."""
         return self.frames * 2 // 3
 
-    def checked(self) -> "Window":
+    def checked(self) -> Window:
         """Rejects a shape that no model accepts."""
         check_count("seconds", self.seconds)
         if check_count("rate", self.rate) % 100:
