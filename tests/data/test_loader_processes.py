@@ -1,5 +1,6 @@
 """A DataLoader keeps its worker processes, which change no order, resume exactly, and end with the run."""
 
+import contextlib
 import os
 import signal
 
@@ -9,6 +10,7 @@ import pytest
 import runs
 
 import jaxdist as jd
+from jaxdist.data.adapters import loader_processes
 from jaxdist.tasks import evaluation
 from jaxdist.utils import data_versions
 
@@ -42,6 +44,28 @@ class ProcessIds:
         if index == 400:
             raise OSError("example 400 is damaged")
         return {"index": index, "pid": os.getpid(), "tag": self.tag}
+
+
+SETTINGS = {"target": 1.0}
+
+
+class Targets:
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        return {"target": np.float32(SETTINGS["target"])}
+
+
+def test_the_processes_see_what_the_program_has_set_and_take_a_lambda(torch_data, monkeypatch):
+    monkeypatch.setitem(SETTINGS, "target", 5.0)
+    loader = torch_data.DataLoader(
+        Targets(), 8, num_workers=1, collate_fn=lambda rows: torch_data.default_collate(rows)
+    )
+    with contextlib.closing(jd.data.from_torch(loader)) as stream:
+        np.testing.assert_array_equal(stream.batch(0)["target"], [5.0] * 8)
+    (batch,) = loader_processes.iterate(loader_processes.copy_loader(loader, batch_sampler=[[0]]))
+    assert batch["target"].tolist() == [5.0]
 
 
 def test_the_processes_load_only_the_requested_rows_until_they_are_closed(config, torch_data):

@@ -35,7 +35,18 @@ def copy_loader(loader: Any, **attributes: Any) -> Any:
     # A DataLoader rejects the assignment of a sampler. `_iterator` holds its persistent processes.
     vars(duplicate).update(attributes, _iterator=None)
     duplicate.worker_init_fn = partial(_initialize_process, loader.worker_init_fn)
+    if has_processes(loader) and loader.multiprocessing_context is None and _prefers_fork():
+        duplicate.multiprocessing_context = "fork"
     return duplicate
+
+
+def _prefers_fork() -> bool:
+    """Whether to replace Python's default on Linux, the fork server.
+
+    Its processes import the data set's module anew, and so would miss what the program has set there.
+    """
+    chosen = multiprocessing.get_start_method(allow_none=True)
+    return linux.IS_LINUX and chosen in (None, "forkserver")
 
 
 def iterate(loader: Any) -> Iterator[Any]:
