@@ -96,27 +96,19 @@ def _unnamed(
     def terms(values: np.ndarray, rows: slice) -> np.ndarray:
         return np.where(totals[rows], 0, [values[rows], values[rows] != 0, np.abs(values[rows])])
 
-    while columns and start < len(totals):
-        rows = slice(start, start + size)
-        filled, equal, most = 0, 0, 0
+    def find_totals(rows: slice) -> np.ndarray:
+        # For both kinds of sum: the columns in which a row holds it, and the most terms that it has.
+        equal, most = np.zeros((2, 2, len(totals[rows])))
         for ways, sums in zip(columns, above, strict=True):
-            counts = 0
-            for values, before in zip(ways, sums, strict=True):
-                of_rows = terms(values, rows)
-                block = np.cumsum(of_rows, axis=1) - of_rows
-                total, count, magnitude = np.stack([block, block + before], axis=1)
-                is_equal = (of_rows[1] > 0) & (np.abs(total - of_rows[0]) <= 1e-9 * of_rows[2])
-                # Terms that cancel each other give a sum that any row may hold.
-                count = np.where(2 * np.abs(total) > magnitude, count, np.minimum(count, 2))
-                counts = np.maximum(counts, np.where(is_equal, count, 0))
-            filled = filled + (ways[0][rows] != 0)
-            equal, most = equal + (counts > 1), np.maximum(most, counts)
-        # The fewer columns agree, the more rows must have been added to rule out a coincidence.
-        is_whole = (equal == filled) & (most > 2) & (most * equal >= 3 * FEWEST)
-        is_part = (
-            is_sparse[rows] & (2 * equal >= filled) & (most > 2) & (most * equal >= 2 * FEWEST)
-        )
-        if (hits := np.any(is_whole | is_part, axis=0)).any():
+            pairs = zip(ways, sums, strict=True)
+            counts = np.max([_count_terms(terms(x, rows), before) for x, before in pairs], axis=0)
+            equal[counts > 1] += 1
+            np.maximum(most, counts, out=most)
+        filled = np.array([ways[0][rows] != 0 for ways in columns]).sum(axis=0)
+        return _is_beyond_chance(equal, most, filled, is_sparse[rows])
+
+    while columns and start < len(totals):
+        if (hits := find_totals(slice(start, start + size))).any():
             end = start + int(hits.argmax())
             for ways, sums in zip(columns, above, strict=True):
                 for values, before in zip(ways, sums, strict=True):
@@ -127,6 +119,25 @@ def _unnamed(
         else:
             size *= 16
     return totals
+
+
+def _count_terms(terms: np.ndarray, before: np.ndarray) -> np.ndarray:
+    """The number of terms that each row sums, since the last total and since the top; 0 if it is no sum."""
+    block = np.cumsum(terms, axis=1) - terms
+    total, count, magnitude = np.stack([block, block + before], axis=1)
+    is_equal = (terms[1] > 0) & (np.abs(total - terms[0]) <= 1e-9 * terms[2])
+    # Terms that cancel each other give a sum that any row may hold.
+    count = np.where(2 * np.abs(total) > magnitude, count, np.minimum(count, 2))
+    return np.where(is_equal, count, 0)
+
+
+def _is_beyond_chance(
+    equal: np.ndarray, most: np.ndarray, filled: np.ndarray, is_sparse: np.ndarray
+) -> np.ndarray:
+    """The fewer columns agree, the more rows must have been added to rule out a coincidence."""
+    is_whole = (equal == filled) & (most * equal >= 3 * FEWEST)
+    is_part = is_sparse & (2 * equal >= filled) & (most * equal >= 2 * FEWEST)
+    return np.any((most > 2) & (is_whole | is_part), axis=0)
 
 
 def _is_named(text: str) -> bool:
@@ -159,12 +170,14 @@ def _sums(columns: list[np.ndarray], named: np.ndarray) -> np.ndarray:
         sums = running[edges[1:]] - running[edges[:-1] + 1]
         return np.array([sums[:-1], sums[1:], np.full(len(rows), running[-1])])
 
-    equal_columns, sure, every = np.zeros((3, len(rows)), int), False, True
+    equal_columns = np.zeros((3, len(rows)), int)
+    sure, every = np.zeros((3, len(rows)), bool), np.ones((3, len(rows)), bool)
     for values in columns:
         is_filled = values[rows] != 0
         equal = is_filled & np.isclose(values[rows], blocks(values), rtol=TOLERANCE, atol=0)
         # The sum of a few small numbers may stand in a cell by chance.
-        sure = sure | (equal & (blocks(values != 0) >= FEWEST))
-        equal_columns, every = equal_columns + equal, every & (equal | ~is_filled)
+        sure[equal & (blocks(values != 0) >= FEWEST)] = True
+        every[is_filled & ~equal] = False
+        equal_columns[equal] += 1
     matches[rows] = np.any(sure | (every & (equal_columns > 1)), axis=0)
     return matches

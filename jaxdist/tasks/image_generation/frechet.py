@@ -115,8 +115,13 @@ def distance(first: tuple[np.ndarray, np.ndarray], second: tuple[np.ndarray, np.
       3.0
     """
     (mean, covariance), (other_mean, other) = first, second
-    values, vectors = np.linalg.eigh(covariance)
-    root = (vectors * np.sqrt(np.maximum(values, 0))) @ vectors.T
-    common = np.sqrt(np.maximum(np.linalg.eigvalsh(root @ other @ root), 0)).sum()
+    root = _square_root(covariance)
+    common = float(np.trace(_square_root(np.linalg.multi_dot([root, other, root]))))
     apart = float(((mean - other_mean) ** 2).sum())
-    return apart + float(np.trace(covariance) + np.trace(other) - 2 * common)
+    return apart + float(np.trace(covariance + other)) - 2 * common
+
+
+def _square_root(covariance: np.ndarray) -> np.ndarray:
+    values, vectors = np.linalg.eigh(covariance)
+    roots = np.sqrt(values.clip(min=0))
+    return np.einsum("ik,k,jk->ij", vectors, roots, vectors)
