@@ -19,6 +19,7 @@ from jaxdist.adapter.split_model import list_entries, merge, split, to_evaluate
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params
+from jaxdist.utils.annotations import read_signature
 
 # The arguments by which a model is told its mode, with their values in training.
 MODES = {"train": True, "training": True, "is_training": True, "deterministic": False}
@@ -131,7 +132,7 @@ def _get_weights(params: Params) -> Params:
 
 
 def _list_arguments(model: object) -> Mapping[str, inspect.Parameter]:
-    return inspect.signature(type(model).__call__).parameters
+    return read_signature(type(model).__call__).parameters
 
 
 def _is_required(argument: inspect.Parameter) -> bool:
@@ -228,7 +229,7 @@ def _make_constructor(model_class: type) -> Callable[[jax.Array], Any]:
     """A function of a key, for a class that needs only `key`, as in Equinox, or `rngs`, as in NNX."""
     from flax import nnx
 
-    _, *arguments = inspect.signature(model_class.__init__).parameters.values()
+    _, *arguments = read_signature(model_class.__init__).parameters.values()
     named_arguments = [x for x in arguments if x.kind not in (x.VAR_POSITIONAL, x.VAR_KEYWORD)]
     required = [x.name for x in named_arguments if _is_required(x)]
     if required == ["key"]:
@@ -326,7 +327,7 @@ def _wrap_key(module: Any, key: jax.Array) -> Any:
 def _from_haiku(model: Any, inputs: Inputs) -> Network:
     """The parameters are a dict of `params` and `state`."""
     has_state = is_instance(model, "haiku", "TransformedWithState")
-    takes_key = "rng" in inspect.signature(model.apply).parameters
+    takes_key = "rng" in read_signature(model.apply).parameters
     modes = [name for name in MODES if _haiku_takes(model, inputs, name)]
 
     def init(key: jax.Array) -> Params:

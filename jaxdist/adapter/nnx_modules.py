@@ -1,6 +1,5 @@
 """What the adapter needs from Flax NNX: the graph of modules, all paths of tied arrays, and modes."""
 
-import inspect
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -10,6 +9,7 @@ from jax.core import Tracer
 
 from jaxdist.adapter.leaves import Leaf, Path, is_module, list_leaves
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import read_signature
 
 
 def split(modules: Sequence[Any]) -> tuple[Any, PyTree, list[list[Path]]]:
@@ -108,7 +108,7 @@ def set_evaluation_mode(module: Any) -> None:
     flags: dict[str, Any] = {"deterministic": True, "use_running_average": True}
     for _, node in nnx.iter_graph(module):  # This does what `nnx.view` does, but in place.
         if is_module(node) and hasattr(node, "set_view"):
-            names = flags.keys() & inspect.signature(node.set_view).parameters.keys()
+            names = flags.keys() & read_signature(node.set_view).parameters.keys()
             if names and _accepts_arguments(node.set_view, **dict.fromkeys(names, True)):
                 node.set_view(**dict.fromkeys(names, True))
     module.set_attributes(raise_if_not_found=False, **flags)
@@ -121,7 +121,7 @@ def set_evaluation_mode(module: Any) -> None:
 
 def _accepts_arguments(function: Callable[..., object], *args: object, **options: object) -> bool:
     try:
-        inspect.signature(function).bind(*args, **options)
+        read_signature(function).bind(*args, **options)
     except TypeError:
         return False
     return True

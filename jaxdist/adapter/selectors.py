@@ -1,6 +1,5 @@
 """Selects arrays of a model by paths, globs, NNX filters, boolean trees and predicates."""
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from fnmatch import fnmatchcase
 from typing import Any
@@ -20,6 +19,7 @@ from jaxdist.adapter.leaves import (
 )
 from jaxdist.adapter.structure import Flat
 from jaxdist.errors import Refused
+from jaxdist.utils.annotations import read_signature
 
 # A path or a glob, a type, a predicate, a boolean tree, or a collection of these.
 Selector = Any
@@ -121,7 +121,7 @@ def _call_mask_function(argument: str, function: Any, flat: Flat) -> Any:
     if isinstance(function, type):
         return None
     try:
-        inspect.signature(function).bind(None)
+        read_signature(function).bind(None)
         mask = function(flat.structure.merge([leaf.value for leaf in flat.leaves]))
     except Exception:  # A predicate of one array may fail for a whole model in any way.
         return None
@@ -244,7 +244,7 @@ def _make_predicate(selector: Selector) -> Callable[[Path, Leaf], bool]:
     if isinstance(selector, type):
         return lambda path, leaf: isinstance(leaf.box, selector) or isinstance(leaf.value, selector)
     try:
-        inspect.signature(selector).bind(None, None)
+        read_signature(selector).bind(None, None)
     except TypeError:
         return lambda path, leaf: selector(leaf.value)
     return lambda path, leaf: selector(path, get_variable(leaf))

@@ -1,7 +1,6 @@
 """The entry point of the command line; every command is a typed function in its own file."""
 
 import contextlib
-import inspect as signatures
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import metadata
@@ -35,6 +34,7 @@ from jaxdist.run.config import command_line, config_module, flag_names, grouped_
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.storage import home
 from jaxdist.utils import result_warnings, terminal
+from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.credentials import conceal_text
 
 ABOUT = (
@@ -161,7 +161,7 @@ def _run(name: str, words: list[str]) -> int:
     if name in ON_CPU:
         accelerators.leave_accelerators_alone()
     command = COMMANDS[name]
-    of_config = "arguments" in signatures.signature(command).parameters
+    of_config = "arguments" in read_signature(command).parameters
     read = command_line.read_with_config if of_config else command_line.read
     bound = read(command, words, program=f"jaxdist {name}")
     with contextlib.ExitStack() as stack:

@@ -1,6 +1,5 @@
 """Tells streams of global batches from those with an axis of workers, and gives the first that axis."""
 
-import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import singledispatch
@@ -13,6 +12,7 @@ from jaxdist.data.batches import shard_batch
 from jaxdist.data.served_batches import notes_batches
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import read_signature
 
 # What a run asks a stream besides its batches, and what does not change if they are divided or mapped.
 FORWARDED = (
@@ -85,7 +85,7 @@ class DividedBatches:
     @property
     def reads_all(self) -> bool:
         """Whether the rows of some workers can only be read together with those of all others."""
-        takes_rows = "examples" in inspect.signature(self.stream.batch).parameters
+        takes_rows = "examples" in read_signature(self.stream.batch).parameters
         return not (takes_rows and hasattr(self.stream, "batch_size") and self.batch_axes == 0)
 
     @property

@@ -1,6 +1,5 @@
 """`as_optax`: an `Algorithm` as an optax transformation, for your own training loop."""
 
-import functools
 from collections.abc import Callable
 from typing import Any, Literal
 
@@ -21,6 +20,7 @@ from jaxdist.execution.gradient import where_active
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.type_aliases import Params
 from jaxdist.utils import keys
+from jaxdist.utils.annotations import wraps
 from jaxdist.worker import devices, scope
 
 
@@ -183,7 +183,7 @@ def _needs_common_start(algorithm: Algorithm, state: State) -> bool:
 def _bind_axis(function: Callable[..., Any], axis: str) -> Callable[..., Any]:
     """Lets a function communicate over an axis, also that of a `jax.vmap`, which is not in any mesh."""
 
-    @functools.wraps(function)
+    @wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
         with scope.with_axis(axis):
             if not worker.in_scope() or axis in jax.sharding.get_abstract_mesh().manual_axes:

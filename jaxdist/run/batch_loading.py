@@ -1,7 +1,6 @@
 """Loads the batches of a run: several steps at once, and only the rows of this process's workers."""
 
 import contextlib
-import inspect
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -18,13 +17,14 @@ from jaxdist.data.stream import Stream
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import read_signature
 
 STREAM = "stream"  # The key of the stream's state in the `extra` of a checkpoint.
 
 
 def accepts_keyword(stream: Any, keyword: str) -> bool:
     """Whether `stream.batch` takes a keyword, such as `workers` or `examples`."""
-    return keyword in inspect.signature(stream.batch).parameters
+    return keyword in read_signature(stream.batch).parameters
 
 
 def is_streaming(stream: Any) -> bool:

@@ -1,7 +1,6 @@
 """The experiment as one site trains it: its share of the workers, and the agreed encoding of the inputs."""
 
 import dataclasses
-import inspect
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -21,6 +20,7 @@ from jaxdist.storage.file_versions import FileVersion
 from jaxdist.storage.run_files import SUMMARIES
 from jaxdist.tasks.base import Evaluation, Site, Task
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import read_signature
 
 
 class SiteStream(NamedTuple):
@@ -112,7 +112,7 @@ def stream_of(stream: Any, mine: range) -> Any:
     if has_own_shards(stream):
         shards = stream.visit or (lambda step: range(len(stream.shards)))
         return dataclasses.replace(stream, visit=lambda step: shards(step)[mine.start : mine.stop])
-    keywords = inspect.signature(stream.batch).parameters
+    keywords = read_signature(stream.batch).parameters
 
     def rows(step: int) -> PyTree:
         return jax.tree.map(lambda x: x[mine.start : mine.stop], stream.batch(step))

@@ -1,6 +1,5 @@
 """Checks of plain arguments: integers, numbers of steps, fractions, seeds, functions."""
 
-import inspect
 import operator
 from collections.abc import Callable
 from typing import Any, get_args
@@ -8,6 +7,7 @@ from typing import Any, get_args
 import numpy as np
 
 from jaxdist.errors import Refused
+from jaxdist.utils.annotations import read_signature
 
 
 def is_whole(value: Any) -> bool:
@@ -194,7 +194,7 @@ loss_fn(params, batch, key); write def loss_fn(params, batch, key)
             f"def {call}"
         )
     try:
-        signature = inspect.signature(function)
+        signature = read_signature(function)
     except ValueError:
         return  # some functions written in C have no signature
     try:

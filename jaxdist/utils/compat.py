@@ -6,12 +6,13 @@ present in the versions of constraints.txt.
 """
 
 import functools
-import inspect
 import sys
 import warnings
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+
+from jaxdist.utils.annotations import read_signature
 
 # These two are only compared with other names. If JAX changes them, a diagnosis is less precise.
 HOST_CALLBACK = "_wrapped_callback"  # the function through which JAX runs host callbacks
@@ -81,7 +82,7 @@ def dce_jaxpr() -> Any:
     """JAX's dead code elimination: `(jaxpr, used_outputs)` -> the smaller jaxpr and its used inputs."""
     from jax.interpreters.partial_eval import dce_jaxpr
 
-    inspect.signature(dce_jaxpr).bind("jaxpr", "used_outputs")
+    read_signature(dce_jaxpr).bind("jaxpr", "used_outputs")
     return dce_jaxpr
 
 
@@ -93,7 +94,7 @@ def subchunking() -> Any:
     """The module of Orbax whose `choose_chunk_shape` cuts an array into chunks."""
     from orbax.checkpoint._src.arrays import subchunking
 
-    arguments = [*inspect.signature(subchunking.choose_chunk_shape).parameters]
+    arguments = [*read_signature(subchunking.choose_chunk_shape).parameters]
     if arguments[:4] != ["global_shape", "write_shape", "dtype", "target_byte_size"]:
         raise ImportError(f"its arguments are {', '.join(arguments)}")
     return subchunking
@@ -181,7 +182,7 @@ def muon() -> Any:
     """The module of optax in which Muon looks up its Newton-Schulz iteration."""
     from optax.contrib import _muon
 
-    signature = inspect.signature(_muon.orthogonalize_via_newton_schulz)
+    signature = read_signature(_muon.orthogonalize_via_newton_schulz)
     signature.bind_partial(x=None, dimension_numbers=None)
     return _muon
 
@@ -195,7 +196,7 @@ def cudnn_attention() -> Any:
     from jax._src.cudnn import fused_attention_stablehlo as module
 
     packed = dict.fromkeys(("q_seqlen", "kv_seqlen", "q_offsets", "kv_offsets"))
-    inspect.signature(module.dot_product_attention).bind_partial(**packed, scale=1, mask_type=0)
+    read_signature(module.dot_product_attention).bind_partial(**packed, scale=1, mask_type=0)
     return SimpleNamespace(
         dot_product_attention=module.dot_product_attention,
         MaskType=module.MaskType,
@@ -215,10 +216,10 @@ def mesh_readers() -> Any:
     """The modules of JAX that read the mesh of a constraint, of a `shard_map` and of `out_sharding=`."""
     from jax._src import pjit, shard_map, sharding_impls
 
-    inspect.signature(pjit._create_sharding_for_array).bind("mesh", "sharding", "name", "api")
-    inspect.signature(pjit._get_new_mesh).bind("axes", "type", "name", shardings=None)
+    read_signature(pjit._create_sharding_for_array).bind("mesh", "sharding", "name", "api")
+    read_signature(pjit._get_new_mesh).bind("axes", "type", "name", shardings=None)
     for function, position in ((shard_map._shmap_checks, 0), (shard_map._check_specs_vs_args, 1)):
-        if [*inspect.signature(function).parameters][position] != "mesh":
+        if [*read_signature(function).parameters][position] != "mesh":
             raise ImportError(f"{function.__name__} has other arguments")
 
     # Each of these modules has imported the function under its own name.
@@ -238,7 +239,7 @@ def lowering() -> Any:
     """The module of JAX that gives each lowered operation the sharding of its type."""
     from jax._src.interpreters import mlir
 
-    inspect.signature(mlir.lower_with_sharding_in_types).bind("context", "operation", "type")
+    read_signature(mlir.lower_with_sharding_in_types).bind("context", "operation", "type")
     return mlir
 
 

@@ -1,6 +1,5 @@
 """Runs a user's function on each example, such as decoding or augmentation, in a process on each core."""
 
-import inspect
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -24,6 +23,7 @@ from jaxdist.data.served_batches import notes_batches
 from jaxdist.data.stream import convert_examples
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.arguments import check_count, check_seed
 
 MapExample = Callable[[PyTree, np.random.Generator], PyTree]
@@ -190,7 +190,7 @@ class MappedStream:
     def _select_examples(self, workers: Sequence[int], places: slice, step: int) -> Job:
         """Reads some rows of a batch, and lists them one after the other."""
         stream = self.stream
-        arguments = inspect.signature(stream.batch).parameters
+        arguments = read_signature(stream.batch).parameters
         batch_size = getattr(stream, "batch_size", None)
         is_share = places != slice(None)
         if is_share and {"workers", "examples"} <= arguments.keys() and batch_size is not None:

@@ -21,6 +21,7 @@ from jaxdist.execution.detectors.written_statistics import list_needed_shapes, w
 from jaxdist.execution.loss.loss_trace import Notes
 from jaxdist.execution.loss.state_updates import by_path, is_update
 from jaxdist.jaxprs.editing import remove_dead_code
+from jaxdist.utils.annotations import wraps
 from jaxdist.utils.patches import spy_on
 
 UNSEEN = "so the next step does not see it"
@@ -65,7 +66,7 @@ def watch_loss(
 ) -> Callable[..., Any]:
     """Wraps a loss for one trace, and notes what it writes outside of its results."""
 
-    @functools.wraps(loss_fn)
+    @wraps(loss_fn)
     def loss(model: Any, *args: Any, **options: Any) -> Any:
         flat = flatten(model)
         if layout:

@@ -5,7 +5,6 @@ from it combined with its own key, while the stored key advances as in plain JAX
 """
 
 from collections.abc import Callable, Sequence
-from functools import wraps
 from typing import Any
 
 import jax
@@ -18,6 +17,7 @@ from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type, jaxpr_as_fun
 from jaxdist.jaxprs.editing import make_slicer
 from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import Sources, propagate, walk_equations
+from jaxdist.utils.annotations import wraps
 from jaxdist.utils.keys import is_key, may_be_raw_key
 
 # Keras advances a seed by adding to it.

@@ -1,6 +1,5 @@
 """The options of mixed precision: a compute dtype, the arrays that are exempt from it, and a loss scale."""
 
-import functools
 from collections.abc import Callable, Sequence
 from numbers import Real
 from typing import Any, NamedTuple
@@ -11,6 +10,7 @@ import jax.numpy as jnp
 from jaxdist.adapter.selectors import Selector
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import wraps
 
 INITIAL_SCALE = 2.0**15
 LARGEST_SCALE = 2.0**24
@@ -95,7 +95,7 @@ def keep_targets(*names: str) -> Callable[[Callable[..., Any]], Callable[..., An
     """Decorates the loss of a built-in task, so that `compute_dtype` does not round these entries."""
 
     def decorate(loss_fn: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(loss_fn)
+        @wraps(loss_fn)
         def with_exact_targets(*arguments: Any, **keywords: Any) -> Any:
             # The outputs take the dtype of the targets.
             with jax.numpy_dtype_promotion("standard"):

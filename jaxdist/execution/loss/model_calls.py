@@ -1,7 +1,7 @@
 """Calls the user's loss and metrics with a model of the user's own type, and collects its state updates."""
 
 from collections.abc import Callable, Collection, Mapping
-from functools import partial, wraps
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -20,6 +20,7 @@ from jaxdist.jaxprs import JaxprEqn
 from jaxdist.jaxprs.table import get_primitive_name
 from jaxdist.jaxprs.traversal import call_traced, list_nested_jaxprs
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.annotations import wraps
 from jaxdist.utils.any_mesh import tracing_without_mesh
 from jaxdist.utils.keys import is_key
 

@@ -1,6 +1,5 @@
 """Calls the user's functions with what they ask for: a key, the step number, both or neither."""
 
-import inspect
 from collections.abc import Callable, Mapping
 from functools import partial
 from inspect import Parameter
@@ -12,6 +11,7 @@ from jaxdist.errors import Refused
 from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.metrics import Rows
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.arguments import check_function
 
 
@@ -63,7 +63,7 @@ def check_loss_signature(loss_fn: Any, *, of: str = "") -> None:
     """Rejects a value that `call_loss` cannot call; `of` says where it belongs, for the message."""
     arguments, keywords = _select_arguments(loss_fn, "key", "step")
     try:
-        inspect.signature(loss_fn).bind("params", "batch", *arguments, **keywords)
+        read_signature(loss_fn).bind("params", "batch", *arguments, **keywords)
     except TypeError, ValueError:
         check_function("loss_fn", loss_fn, "params", "batch", "key", of=of)
     _check_default_step(loss_fn)
@@ -130,7 +130,7 @@ def _is_step(parameter: Parameter) -> bool:
 def _list_further_parameters(function: Any, *, after: int) -> list[Parameter]:
     """The parameters that are still open after some positional arguments."""
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = read_signature(function).parameters.values()
     except TypeError, ValueError:  # Some functions written in C have no signature.
         return [Parameter("args", Parameter.VAR_POSITIONAL)]
     single = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)

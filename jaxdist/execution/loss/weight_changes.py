@@ -1,7 +1,7 @@
 """Finds what a model does to its own trained weights: the writes of NNX, and the constraints of Keras."""
 
 from collections.abc import Callable
-from functools import partial, wraps
+from functools import partial
 from typing import Any
 
 import jax
@@ -13,6 +13,7 @@ from jaxdist.adapter.nnx_writes import Write, trace_writes, watch_writes
 from jaxdist.adapter.split_model import list_entries
 from jaxdist.execution.loss.model_calls import Inputs, Weights
 from jaxdist.type_aliases import Params, PyTree
+from jaxdist.utils.annotations import wraps
 from jaxdist.worker.lanes import are_per_worker
 
 Change = Callable[[Params], Params]

@@ -6,7 +6,6 @@ equations. It sees all of them at once, so layers that are not stacked can go to
 """
 
 import contextlib
-import inspect
 import itertools
 import math
 from collections import defaultdict
@@ -22,6 +21,7 @@ from jax.sharding import AbstractMesh, PartitionSpec, get_abstract_mesh
 from jaxdist.jaxprs import JaxprEqn, Literal, primitives
 from jaxdist.jaxprs.editing import list_shapes, remove_dead_code, trace_equation
 from jaxdist.utils import compat, patches
+from jaxdist.utils.annotations import read_signature
 from jaxdist.worker import layout, scope
 from jaxdist.worker.whole_matrices import Stack, map_matrices
 
@@ -80,7 +80,7 @@ def _mark(function: Callable[..., jax.Array], x: jax.Array, *args: Any, **kwargs
     if not layout.is_split(x.size):
         return result
 
-    arguments = inspect.signature(function).bind(x, *args, **kwargs).arguments
+    arguments = read_signature(function).bind(x, *args, **kwargs).arguments
     matrix_dimensions = (0, 1) if x.ndim == 2 else jax.tree.leaves(arguments["dimension_numbers"])
     stack = _describe_stack(x, matrix_dimensions)
     _stacks[call] = stack

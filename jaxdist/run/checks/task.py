@@ -4,7 +4,6 @@
 """
 
 import contextlib
-import inspect
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -34,6 +33,7 @@ from jaxdist.run.checks.cohort import check_cohort
 from jaxdist.run.evaluation.metric_checks import Traced, check_first_batches
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import PyTree
+from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.arguments import check_function
 
 OF_TASK = "of the task"
@@ -96,7 +96,7 @@ def check_task(task: Any) -> None:
 
 def _is_data_set(stream: Any) -> bool:
     """Whether `batch` is the method of Grain, tf.data or Hugging Face that takes the size of a batch."""
-    first, *_ = [*inspect.signature(stream.batch).parameters, ""]
+    first, *_ = [*read_signature(stream.batch).parameters, ""]
     return first == "batch_size"
 
 

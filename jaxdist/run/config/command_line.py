@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from decimal import Decimal
 from types import NoneType, UnionType
-from typing import Annotated, Any, NoReturn, Union, get_type_hints
+from typing import Annotated, Any, NoReturn, Union
 
 import tyro
 from tyro.constructors import ConstructorRegistry, PrimitiveConstructorSpec, PrimitiveTypeInfo
@@ -17,6 +17,7 @@ from tyro.constructors import ConstructorRegistry, PrimitiveConstructorSpec, Pri
 from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
 from jaxdist.run.config.repeated_flags import ESCAPE, merge_flags, split_flags
+from jaxdist.utils.annotations import read_option_types, read_signature
 
 HELP = {"-h", "--help"}
 SHOWN = (tyro.conf.PositionalMetavarFromFieldName,)
@@ -168,7 +169,7 @@ def read_with_config(
             return_unknown_args=True,
         )
     config = next((word for word in unknown if not word.startswith("-")), None)
-    if inspect.signature(function).parameters["config"].default is None:
+    if read_signature(function).parameters["config"].default is None:
         # Without a config, the first unknown word is a mistyped option, and the next one its value.
         if config is None or config != unknown[0]:
             return read(function, words, program=program)
@@ -196,20 +197,18 @@ def _binding(function: Callable[..., Any]) -> Callable[..., inspect.BoundArgumen
 
     tyro calls the function that it parses for, and would report a ValueError in it as a bad option.
     """
-    signature = inspect.signature(function)
+    signature = read_signature(function)
 
     @functools.wraps(function)
     def bind(*given: Any, **named: Any) -> inspect.BoundArguments:
         return signature.bind(*given, **named)
 
-    unset = [name for name in signature.parameters if _is_unset(function, signature, name)]
-    if unset:
-        hints = get_type_hints(function, include_extras=True)
-        hints |= {name: Annotated[hints[name], NO_DEFAULT] for name in unset if name in hints}
-        bind.__annotations__ = hints
-        # tyro would follow `__wrapped__` to the annotations of the function itself.
-        del bind.__wrapped__
-        vars(bind)["__signature__"] = signature
+    hints = read_option_types(function, include_extras=True)
+    unset = [x for x in signature.parameters if x in hints and _is_unset(function, signature, x)]
+    bind.__annotations__ = hints | {name: Annotated[hints[name], NO_DEFAULT] for name in unset}
+    # tyro would follow `__wrapped__` to the annotations of the function itself.
+    del bind.__wrapped__
+    vars(bind)["__signature__"] = signature
     return bind
 
 

@@ -1,7 +1,6 @@
 """Reads an experiment from a config file and a command line, or from the record of a run."""
 
 import contextlib
-import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -39,6 +38,7 @@ from jaxdist.run.record.as_json import as_json
 from jaxdist.storage import home, paths, run_files
 from jaxdist.type_aliases import Log, Resume
 from jaxdist.utils import credentials, data_versions, package_versions, result_warnings
+from jaxdist.utils.annotations import read_signature
 
 SECRET_PREFIX = "JAXDIST_SECRET_"
 OTHER_OPTIONS = (
@@ -170,7 +170,7 @@ def read(
             raise Refused(
                 f"{path} defines no experiment(); write def experiment(*, workers: int = 8)"
             )
-        parameters = inspect.signature(build).parameters
+        parameters = read_signature(build).parameters
         if keywords is None:
             opened_before = len(opened)
             expansion = options_file.expand(build, arguments)

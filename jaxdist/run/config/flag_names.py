@@ -2,7 +2,6 @@
 
 import ast
 import contextlib
-import inspect
 import re
 import shlex
 from collections.abc import Callable, Collection, Iterator
@@ -10,6 +9,7 @@ from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.run.config.repeated_flags import looks_like_flag
+from jaxdist.utils.annotations import read_signature
 
 _STRING = r"'(?:[^'\\]|\\.)*'" + r'|"(?:[^"\\]|\\.)*"'
 # `name=value` with a literal value, as a word of its own: not part of a path, an option or a longer name.
@@ -30,7 +30,7 @@ def of(function: Callable[..., Any], more: Collection[str] = ()) -> Iterator[Non
     try:
         yield
     except Refused as error:
-        listed = inspect.signature(function).parameters.values()
+        listed = read_signature(function).parameters.values()
         options = [x for x in listed if x.kind is not x.POSITIONAL_ONLY]
         switches = {x.name for x in options if x.annotation in (bool, "bool")}
         names = {x.name for x in options} | {*more}

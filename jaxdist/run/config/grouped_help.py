@@ -9,7 +9,9 @@ import shutil
 import textwrap
 from collections.abc import Callable, Collection, Mapping
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin
+
+from jaxdist.utils.annotations import read_option_types, read_signature
 
 Groups = Mapping[str, Mapping[str, str]]  # The description of each name, by the title of its group.
 
@@ -34,7 +36,7 @@ def read_summary(function: Callable[..., Any]) -> str:
 
 def read_groups(function: Callable[..., Any]) -> Groups:
     """The parameters of a function in the groups of its docstring; empty if it has none."""
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     sections = read_sections(function)
     groups = {
         title: {name: text for name, text in entries.items() if name in parameters}
@@ -70,8 +72,8 @@ def describe_options(
     without: Collection[str] = (),
 ) -> Groups:
     """The usage and the description of each flag; see `format_options`."""
-    parameters = inspect.signature(function).parameters
-    hints = get_type_hints(function)
+    parameters = read_signature(function).parameters
+    hints = read_option_types(function)
     groups: dict[str, dict[str, str]] = {}
     for title, entries in read_groups(function).items():
         groups[title] = {}

@@ -1,7 +1,6 @@
 """The options that every config has: they change how its experiment is run, and not what it learns."""
 
 import dataclasses
-import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal
 
@@ -10,6 +9,7 @@ from jaxdist.run.config import command_line, grouped_help
 from jaxdist.run.config.repeated_flags import Flag, split_flags
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.writers import Open, mlflow, tensorboard, wandb
+from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.arguments import check_count, check_period
 
 
@@ -48,7 +48,7 @@ def declare_options(
     """
 
 
-NAMES = tuple(inspect.signature(declare_options).parameters)
+NAMES = tuple(read_signature(declare_options).parameters)
 SWITCHES = "spread_examples", "resident"
 EXPERIMENT_FIELDS = "save_every", "evaluate_every", "report_every", "steps_per_call", "resident"
 EXECUTION_FIELDS = "accumulate", "spread_examples"
@@ -67,7 +67,7 @@ def read_flags(
     """
     flags = split_flags(words)
     names = {flag.name for flag in flags if _get_option_name(flag) in NAMES}
-    names -= inspect.signature(function).parameters.keys()
+    names -= read_signature(function).parameters.keys()
     if not names:
         return list(words), {}
 
@@ -80,7 +80,7 @@ def read_flags(
         name = _get_option_name(flag)
         if flag.name not in names:
             own_words += flag.words
-        elif name in inspect.signature(function).parameters:
+        elif name in read_signature(function).parameters:
             own_words += _spell_out(flag)
         else:
             operational_words += _spell_out(flag)
@@ -144,7 +144,7 @@ def apply_options(
 
 def format_help(function: Callable[..., Any]) -> str:
     """The help of the operational options that a config's function does not have itself."""
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     groups = grouped_help.describe_options(declare_options, {}, without=parameters)
     return grouped_help.format_columns(groups)
 

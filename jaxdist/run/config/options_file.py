@@ -1,11 +1,10 @@
 """Replaces `--options FILE` by the flags that this TOML file stands for, so that both get the same checks."""
 
 import contextlib
-import inspect
 import os
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, get_args, get_type_hints
+from typing import Any, NamedTuple, get_args
 
 from jaxdist.errors import Refused
 from jaxdist.run.config import command_line, operational
@@ -13,6 +12,7 @@ from jaxdist.run.config.repeated_flags import Flag, looks_like_flag, split_flags
 from jaxdist.run.experiment import Experiment
 from jaxdist.sites import key_files
 from jaxdist.storage.toml_options import read_options
+from jaxdist.utils.annotations import read_option_types, read_signature
 
 OPTION = "options"
 SCHEMA = "schema"
@@ -42,7 +42,7 @@ def expand(function: Callable[..., Any], words: Sequence[str]) -> Expansion:
     Raises:
       Refused: the file is invalid, or it has members, and a flag contradicts it or the key is no member's.
     """
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     flags = split_flags(words)
     files = [flag.values for flag in flags if flag.name == OPTION]
     if not files or OPTION in parameters or command_line.HELP.intersection(words):
@@ -216,10 +216,10 @@ def _describe_option(owner: Any, name: str) -> tuple[Any, Any]:
     if isinstance(owner, Mapping):
         return type(owner.get(name)), owner.get(name)
     try:
-        parameter = inspect.signature(owner).parameters[name]
+        parameter = read_signature(owner).parameters[name]
     except KeyError, TypeError, ValueError:
         return None, None
-    hints = get_type_hints(getattr(owner, "func", owner))
+    hints = read_option_types(owner)
     return hints.get(name, type(parameter.default)), parameter.default
 
 

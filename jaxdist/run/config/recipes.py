@@ -1,12 +1,12 @@
 """Recipes: named sets of other defaults for the options of a config, which `jd.options.flatten` attaches."""
 
 import functools
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.run.config.repeated_flags import split_flags
+from jaxdist.utils.annotations import read_signature
 
 Recipes = Mapping[str, Mapping[str, Any]]
 OPTION = "recipe"
@@ -22,7 +22,7 @@ def get_recipe(function: Callable[..., Any], keywords: Mapping[str, Any]) -> Map
     recipes = getattr(function, ATTRIBUTE, None)
     if not recipes:
         return {}
-    name = keywords.get(OPTION, inspect.signature(function).parameters[OPTION].default)
+    name = keywords.get(OPTION, read_signature(function).parameters[OPTION].default)
     if name is None:
         return {}
     if name not in recipes:
@@ -53,7 +53,7 @@ def omit_defaults(
     if not hasattr(function, ATTRIBUTE):
         return keywords
     typed = _list_typed_options(keywords, words)
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     defaults = {name: parameter.default for name, parameter in parameters.items()}
     defaults |= get_recipe(function, keywords)
     return {

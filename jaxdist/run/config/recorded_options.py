@@ -1,6 +1,5 @@
 """Converts the options that releases up to 0.7.0 have recorded, for a config that has been updated since."""
 
-import inspect
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path, PurePath
@@ -9,6 +8,7 @@ from typing import Any, NamedTuple
 from jaxdist.run.config import recipes
 from jaxdist.run.config.repeated_flags import split_flags
 from jaxdist.storage import paths
+from jaxdist.utils.annotations import read_signature
 
 # A recorded command line may have either name, whichever of them the config has.
 RENAMED = {"job": "site", "jobs": "sites", "method": "algorithm"}
@@ -34,7 +34,7 @@ def convert(options: Options, function: Callable[..., Any], record: Mapping[str,
     ...         {"config": "configs/gpt_gossip.py"})
     Options(keywords={'algorithm': 'gossip', 'site': 1, 'jobs': 2}, words=['--site=1', '--jobs', '2'])
     """
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     keywords, words = _rename(options, parameters)
 
     config_name = PurePath(record.get("config", "")).stem

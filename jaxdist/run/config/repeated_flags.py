@@ -4,9 +4,11 @@ import dataclasses
 import re
 from collections.abc import Callable, Iterator, Sequence
 from types import UnionType
-from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, NamedTuple, Union, get_args, get_origin
 
 import tyro
+
+from jaxdist.utils.annotations import read_option_types
 
 # The parser gets this before an item of a list that it would take for a flag. No command line can hold it.
 ESCAPE = "\0"
@@ -79,8 +81,7 @@ def _escape_values(flag: Flag) -> list[str]:
 
 def _find_lists(owner: Any, prefix: str = "") -> Iterator[str]:
     """The names of the options that take any number of values, also inside of dataclasses."""
-    hints = get_type_hints(owner, include_extras=True)
-    hints.pop("return", None)
+    hints = read_option_types(owner, include_extras=True)
     for name, hint in hints.items():
         if dataclasses.is_dataclass(hint) or hasattr(hint, "_fields"):
             yield from _find_lists(hint, f"{prefix}{name}.")

@@ -2,7 +2,6 @@
 
 import filecmp
 import hashlib
-import inspect
 import os
 from collections.abc import Iterator, Mapping
 from operator import attrgetter
@@ -20,6 +19,7 @@ from jaxdist.run.record.as_json import add_defaults, as_json
 from jaxdist.storage import privacy_status
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import data_versions
+from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.credentials import conceal
 
 
@@ -186,7 +186,7 @@ def get_own_options(config: Config) -> dict[str, Any]:
     """The options of a config without the operational ones, which only set fields."""
     if config.function is None:
         return config.keywords
-    parameters = inspect.signature(config.function).parameters
+    parameters = read_signature(config.function).parameters
     own_options, _ = operational.split_keywords(config.keywords, parameters)
     return own_options
 

@@ -7,13 +7,14 @@ import itertools
 from collections.abc import Callable, Mapping
 from inspect import Parameter
 from types import NoneType, UnionType
-from typing import Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, NamedTuple, Union, get_args, get_origin
 
 from jaxdist.errors import Refused
 from jaxdist.run.config import grouped_help
 from jaxdist.run.config.recipes import ATTRIBUTE, OPTION, Recipes, format_flags, get_recipe
 from jaxdist.run.options.defaults import is_built_in, replace_defaults
 from jaxdist.run.options.schedule import Schedule, check_written_steps
+from jaxdist.utils.annotations import read_option_types, read_signature
 
 
 class _Option(NamedTuple):
@@ -65,7 +66,7 @@ def flatten(
     if function is None:
         return functools.partial(flatten, rename=rename, recipes=recipes)
 
-    hints = get_type_hints(function, include_extras=True)
+    hints = read_option_types(function, include_extras=True)
     options = _list_options(function, hints, rename or {})
     _check_names(options, rename or {})
     if recipes:
@@ -135,7 +136,7 @@ def _list_options(
             titles |= dict.fromkeys(entries, title)
 
     options = []
-    for name, parameter in inspect.signature(function).parameters.items():
+    for name, parameter in read_signature(function).parameters.items():
         hint = hints.get(name, Parameter.empty)
         if any(map(is_built_in, get_args(hint))):
             raise Refused(f"the group {name} has the type {hint}: expected only its class")
@@ -161,7 +162,7 @@ def _list_fields(argument: str, group: type, rename: Mapping[str, str]) -> list[
     descriptions = {}
     for base in reversed(group.__mro__):
         descriptions |= grouped_help.read_sections(base).get("Attributes", {})
-    hints = get_type_hints(group, include_extras=True)
+    hints = read_option_types(group, include_extras=True)
     title = f"{group.__name__.removesuffix('Options')} options"
 
     options = []

@@ -1,12 +1,12 @@
 """Turns values such as `{"optimizer.momentum": 0.9}` into the arguments of an experiment's function."""
 
 import dataclasses
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jaxdist.errors import Refused
 from jaxdist.run.config.recipes import get_recipe
+from jaxdist.utils.annotations import read_signature
 
 MOST_FIELDS = 100  # A larger dict holds data, such as a vocabulary, and not options.
 
@@ -26,7 +26,7 @@ def nest_values(function: Callable[..., Any], values: Mapping[str, Any]) -> dict
     if len(arguments) == len(values):
         return arguments
 
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
     takes_any = any(x.kind is x.VAR_KEYWORD for x in parameters.values())
     defaults = {name: x.default for name, x in parameters.items() if x.default is not x.empty}
     for name, value in values.items():
@@ -54,7 +54,7 @@ def list_defaults(function: Callable[..., Any], *, without: Mapping[str, Any]) -
     {'sgd.momentum': 0.9, 'seed': 0}
     """
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = read_signature(function).parameters
     except TypeError, ValueError:
         return {}
     recipe = get_recipe(function, without)

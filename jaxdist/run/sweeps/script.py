@@ -1,6 +1,5 @@
 """`jd.sweep`: trains an experiment of a script or a notebook with several values and seeds."""
 
-import inspect
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -25,6 +24,7 @@ from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
 from jaxdist.utils import data_versions, notebooks, result_warnings, terminal
+from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import log_of
 
@@ -170,7 +170,7 @@ def sweep(
 def _list_parameters(function: Callable[..., Any], keywords: Mapping[str, Any]) -> list[str]:
     """The names that a function takes. One with `**keywords`, or without a signature, takes all of these."""
     try:
-        parameters = inspect.signature(function).parameters
+        parameters = read_signature(function).parameters
     except TypeError, ValueError:
         return list(keywords)
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):

@@ -18,6 +18,7 @@ from jaxdist.models.planning import needs_weights
 from jaxdist.models.pretrained import peft
 from jaxdist.tasks.perplexity import evaluated
 from jaxdist.type_aliases import Params
+from jaxdist.utils.annotations import read_signature
 
 # The arguments that a model may take besides its tokens, by the names that are in use for them.
 SEGMENTS, MASKS = ("segments", "segment_ids"), ("mask", "attention_mask")
@@ -216,7 +217,7 @@ def _is_function(model: Any) -> bool:
 
 def _names(call: Any) -> list[str]:
     """The names of the arguments after the tokens."""
-    return [*inspect.signature(call).parameters][1:]
+    return [*read_signature(call).parameters][1:]
 
 
 def _arguments(names: Collection[str], tokens: Any, *, segments: Any, key: Any) -> dict[str, Any]:
