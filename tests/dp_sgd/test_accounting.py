@@ -22,7 +22,10 @@ def test_ten_million_rows_take_seconds_and_a_finer_grid_gives_slightly_less(step
     mechanism = accounting.calibrate(32 / 1e7, steps, epsilon=3, delta=1e-8, spent=Counter())
     assert time.process_time() - began < 15
     stated = accounting.compute_epsilon_bound(Counter({mechanism: steps}), 1e-8)
-    assert 2.95 < compute_epsilon(*mechanism, steps, 1e-8, 1e-4) <= stated <= 3
+    finer = compute_epsilon(*mechanism, steps, 1e-8, 1e-4)
+    assert 2.95 < finer <= 3
+    # At this delta, the rounding of the accountant's FFT moves each epsilon by up to 5e-6.
+    assert finer - 1e-5 <= stated <= 3
 
 
 @pytest.mark.slow
