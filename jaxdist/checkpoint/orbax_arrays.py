@@ -117,13 +117,15 @@ def write(
         enable_replica_parallel_separate_folder=True,
     )
 
-    handler = ocp.PyTreeCheckpointHandler(
-        save_concurrent_gb=_choose_limit_gigabytes(limit_bytes),
+    # Only this class takes its limit in bytes. It rejects arrays that are not smaller.
+    writer = ocp.BasePyTreeCheckpointHandler(
+        save_concurrent_bytes=limit_bytes + 1,
         multiprocessing_options=ocp.options.MultiprocessingOptions(primary_host=primary_host),
         type_handler_registry=ocp.type_handlers.create_type_handler_registry(
             (jax.Array, array_handler)
         ),
     )
+    handler = ocp.PyTreeCheckpointHandler(handler_impl=writer)
 
     # A file is in memory until it is complete.
     save_args = ocp.args.PyTreeSave(arrays, ocdbt_target_data_file_size=buffer_bytes)
@@ -146,7 +148,7 @@ def write(
 
 
 def _choose_limit_gigabytes(max_bytes: int) -> Any:
-    """How much Orbax may encode or decode at a time. It rejects arrays that are not smaller than this."""
+    """How much Orbax may decode at a time. It rejects arrays that are not smaller than this."""
     return (max_bytes + 1) / 1e9
 
 

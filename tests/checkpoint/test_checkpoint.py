@@ -473,3 +473,12 @@ def test_a_nan_is_found_among_arrays_on_different_devices(tmp_path):
     jd.checkpoint.save(tmp_path, 1, state)
     with pytest.raises(FloatingPointError, match=r"is not saved: \['b'\]$"):
         jd.checkpoint.save(tmp_path, 2, {**state, "b": state["b"] * jnp.nan})
+
+
+def test_orbax_has_nothing_to_remark_on_a_save(tmp_path, monkeypatch):
+    remarks = []
+    monkeypatch.setattr("absl.logging.log_first_n", lambda *remark: remarks.append(remark))
+    jd.checkpoint.save(tmp_path, 1, {"weights": jnp.zeros(1 << 20)})
+    assert [text for level, text, *_ in remarks if "OCDBT" in text] == []
+    stored_bytes = sum(file.stat().st_size for file in tmp_path.rglob("*") if file.is_file())
+    assert stored_bytes < 1 << 16  # The zeros are compressed.
