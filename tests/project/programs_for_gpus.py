@@ -83,16 +83,16 @@ def compile_twice(gpus, patch):
             twins[result.module] = name, lower(name, closed, **options | {"platforms": ("cuda",)})
         return result
 
-    def compile_both(backend, module, devices, options, *others, **keywords):
+    def compile_both(backend, module, options, callbacks, devices, *others):
         name, twin = twins.get(module, (None, None))
         if twin and DEPENDS_ON_GPU.search(str(twin.module)):
-            chosen = xla_client.DeviceList(tuple(gpus[: devices.size]))
+            chosen = xla_client.DeviceList(tuple(gpus[: len(devices)]))
             programs.append({"name": name, "has_cudnn": "cudnn$fmha" in str(twin.module)})
             try:
                 compiler.backend_compile_and_load(gpus[0].client, twin.module, chosen, options, [])
             except jax.errors.JaxRuntimeError as error:
                 programs[-1]["error"] = str(error)[:300]
-        return compile_for_cpu(backend, module, devices, options, *others, **keywords)
+        return compile_for_cpu(backend, module, options, callbacks, devices, *others)
 
     patch.setattr(mlir, "lower_jaxpr_to_module", lower_twice)
     patch.setattr(compiler, "compile_or_get_cached", compile_both)
