@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 MANUAL = {*(runs.ROOT / "docs").rglob("*.md")} - generate.find_generated(generate.FOLDER)
 PAGES = [runs.ROOT / "README.md", *sorted(MANUAL)]
 FOR_ACCELERATORS = r"--target (?!cpu)\w+:|--bfloat16|--fsdp|--gpus-per-node|--topology \d"
-NOT_OF_CONFIGS = r" --(target|workdir|picture) \S+| --check"
+NOT_OF_CONFIGS = r" --(target|network|workdir|picture) \S+| --check"
 
 
 def commands():
