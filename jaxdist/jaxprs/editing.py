@@ -10,7 +10,7 @@ import numpy as np
 from jax import lax
 from jax.extend.core import Jaxpr, Literal, jaxpr_as_fun
 
-from jaxdist.jaxprs import Atom, JaxprEqn, Var, get_array_type
+from jaxdist.jaxprs import Atom, JaxprEqn, Var, get_array_type, list_input_types
 from jaxdist.jaxprs.table import (
     ANY_CALLS,
     CALLS,
@@ -93,7 +93,7 @@ def list_types(program: Jaxpr) -> list[jax.ShapeDtypeStruct]:
     """The types of the arguments of a jaxpr, with their shardings."""
     return [
         jax.ShapeDtypeStruct(x.shape, x.dtype, sharding=x.sharding, weak_type=x.weak_type)
-        for x in map(get_array_type, program.invars)
+        for x in list_input_types(program)
     ]
 
 

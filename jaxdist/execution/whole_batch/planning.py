@@ -19,7 +19,7 @@ from jaxdist.execution.whole_batch.outline import LOSS, Outline, Role, list_resu
 from jaxdist.execution.whole_batch.plan import Plan, Split
 from jaxdist.execution.whole_batch.programs import Programs
 from jaxdist.execution.worker_map import STATE_AXES
-from jaxdist.jaxprs import get_array_type
+from jaxdist.jaxprs import list_output_types
 from jaxdist.jaxprs.traversal import trace_flat
 from jaxdist.utils.result_warnings import ignore_warnings
 
@@ -228,7 +228,8 @@ def _may_have_rows(spec: StepSpec, part: LossTrace, arguments: tuple[Weights, In
     if spec.execution.accumulate == 1 and spec.execution.metrics == "workers":
         return False
     _, rows = select_examples(spec.execution.batch_axes, arguments[1].batch)
-    avals = [get_array_type(part.program.outvars[i]) for i in _list_metrics(part, arguments)]
+    results = list_output_types(part.program)
+    avals = [results[i] for i in _list_metrics(part, arguments)]
     return bool(rows) and any(length % rows == 0 for x in avals for length in x.shape)
 
 
@@ -236,8 +237,9 @@ def _find_rows(
     part: LossTrace, whole: LossTrace, arguments: tuple[Weights, Inputs]
 ) -> declared_metrics.RowAxes:
     rows = []
+    results = [list_output_types(trace.program) for trace in (part, whole)]
     for i, path in _list_metrics(part, arguments).items():
-        own, larger = (get_array_type(trace.program.outvars[i]).shape for trace in (part, whole))
+        own, larger = (types[i].shape for types in results)
         if own != larger:
             axes = [axis for axis in range(len(own)) if own[axis] != larger[axis]]
             rows.append((path, axes[0] if len(own) == len(larger) else None))
