@@ -43,7 +43,7 @@ def copy_loader(loader: Any, **attributes: Any) -> Any:
 def _prefers_fork() -> bool:
     """Whether to replace Python's default on Linux, the fork server.
 
-    Its processes import the data set's module anew, and so would miss what the program has set there.
+    Its processes import the data set's module from scratch, and would miss what the program has set there.
     """
     chosen = multiprocessing.get_start_method(allow_none=True)
     return linux.IS_LINUX and chosen in (None, "forkserver")
