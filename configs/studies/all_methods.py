@@ -143,7 +143,7 @@ METHODS: dict[str, Method] = {
     "delayed": Method(lambda s: jd.delayed(s.sgd, delay=1)),
     "choco": Method(lambda s: jd.choco(s.sgd, RING, jd.compress.top_k(0.01), consensus_step=0.1)),
     # Blank pixels and inactive ReLUs have gradients of 0. If those always vote +1, no setting is enough.
-    "sign_majority": Method(lambda s: jd.sign_majority(s.sgd, sign_of_zero="alternating"), 0.002),
+    "sign_majority": Method(lambda s: jd.sign_majority(s.sgd), 0.002),
     "one_bit_adam": Method(lambda s: jd.one_bit_adam(s.rate, warmup_steps=2 * PERIOD), 0.002),
     "dgc": Method(lambda s: jd.dgc(s.rate, ratio=0.01)),
     "demo": Method(

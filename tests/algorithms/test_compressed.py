@@ -437,11 +437,11 @@ def test_compression_state_is_in_checkpoints(tmp_path, name):
     assert not all(map(np.array_equal, *map(jax.tree.leaves, ends[1:]), strict=True))
 
 
-@pytest.mark.parametrize(("sign_of_zero", "drift"), [("positive", -4), ("alternating", 0)])
-def test_zeros_and_tied_votes_cancel_out_if_their_sign_alternates(sign_of_zero, drift):
+@pytest.mark.parametrize(("options", "drift"), [({"sign_of_zero": "positive"}, -4), ({}, 0)])
+def test_zeros_and_tied_votes_cancel_out_by_default(options, drift):
     # Two workers with these gradients: both 0, a tie, both positive, both negative.
     slopes = np.array([[0, 1, 1, -1], [0, -1, 1, -1]], np.float32)
-    algorithm = jd.sign_majority(optax.sgd(1.0), sign_of_zero=sign_of_zero)
+    algorithm = jd.sign_majority(optax.sgd(1.0), **options)
     trainer = jd.execute(algorithm, lambda x, slope, key: (x @ slope, {}), workers=2)
     state = trainer.init(np.zeros(4, np.float32))
     for _ in range(4):

@@ -26,11 +26,11 @@ CASES: dict[str, dict[str, Case]] = {
     },
     "sign_majority": {
         "momentum": Case(
-            make=lambda W: jd.sign_majority(optax.sgd(0.1, momentum=0.5)),
+            make=lambda W: jd.sign_majority(optax.sgd(0.1, momentum=0.5), sign_of_zero="positive"),
             reference=lambda W: dict(inner=references.momentum(0.1, 0.5)),
         ),
         "alternating sign of zero": Case(
-            make=lambda W: jd.sign_majority(optax.sgd(0.1), sign_of_zero="alternating"),
+            make=lambda W: jd.sign_majority(optax.sgd(0.1)),
             reference=lambda W: dict(inner=references.sgd(0.1), sign_of_zero="alternating"),
         ),
     },

@@ -31,7 +31,7 @@ class SignMajorityShared(NamedTuple):
 
 
 def sign_majority(
-    inner: optax.GradientTransformation, *others: Never, sign_of_zero: SignOfZero = "positive"
+    inner: optax.GradientTransformation, *others: Never, sign_of_zero: SignOfZero = "alternating"
 ) -> Algorithm:
     """signSGD with majority vote: every worker votes on the sign of each entry of the gradient.
 
@@ -39,9 +39,8 @@ def sign_majority(
 
         x(t+1) = x(t) + inner(sign(sum_i sign(g_i)))
 
-    A bit has only two values, so the sign of 0 is +1, for a gradient of 0 and for a tied vote. This lowers
-    every weight whose gradient is often 0, as with ReLUs and embeddings; `sign_of_zero="alternating"` avoids
-    that. All steps have the same size, so the learning rate has to decay. If the workers' data differ, the
+    A bit has only two values, so a gradient of 0 and a tied vote count as +1 in even steps and as -1 in odd
+    ones. All steps have the same size, so the learning rate has to decay. If the workers' data differ, the
     majority is not the mean: the algorithm converges to where as many gradients are positive as negative. A
     NaN gradient has no sign; a byte next to the votes marks it, and the result for that leaf is NaN on all
     workers.
@@ -49,8 +48,8 @@ def sign_majority(
     Args:
       inner: the optax optimizer for the result of the vote, +1 or -1. It runs once for all workers.
       others: must be empty. If you pass a topology, the error names an algorithm that takes one.
-      sign_of_zero: `"positive"` is always +1. `"alternating"` is +1 in even steps and -1 in odd ones, so that
-        zeros and ties cancel out. It sends the same bytes.
+      sign_of_zero: with `"alternating"`, zeros and ties cancel out. `"positive"` is always +1, which lowers
+        every weight whose gradient is often 0, as with ReLUs and embeddings.
 
     Returns:
       An `Algorithm`. Shared state: `SignMajorityShared`. State of each worker: nothing.

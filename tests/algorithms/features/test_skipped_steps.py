@@ -24,7 +24,7 @@ TOGETHER = {
     "ef21": lambda x: jd.all_reduce(x, compressor=jd.compress.ef21(TOP)),
     "power_sgd": lambda x: jd.all_reduce(x, reducer=jd.compress.power_sgd(1)),
     "demo": lambda x: jd.demo(x, chunk=4, keep=2),
-    "sign_majority": jd.sign_majority,
+    "sign_majority, positive": lambda x: jd.sign_majority(x, sign_of_zero="positive"),
     "noise_scale": jd.noise_scale,
     "adascale": jd.adascale,
 }
@@ -38,6 +38,7 @@ OTHERS = {
     "diloco": lambda x: jd.diloco(x, SGD, period=2, compressor=FEEDBACK),
     "scaffold": lambda x: jd.federated(x, local_steps=6, correction=jd.scaffold()),
     "downpour": lambda x: jd.downpour(x, clock=jd.clock.constant(W)),
+    "sign_majority": jd.sign_majority,  # The sign of a tie follows the step number, which advances.
 }
 
 
