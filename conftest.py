@@ -143,11 +143,9 @@ def _inherit_no_ignored_signal():
 
 
 def pytest_itemcollected(item):
-    """Adds the marks that a decorator cannot: to a doctest, to the first case of a table, and to forms."""
+    """Adds the marks that a decorator cannot: to a doctest, and to the forms of a call."""
     if item.nodeid.startswith(("jaxdist/tasks/", "jaxdist/models/", "jaxdist/run/")):
         item.add_marker(pytest.mark.medium)  # These make models or train runs.
-    if item.get_closest_marker("essential_first") and not any(item.callspec.indices.values()):
-        item.add_marker(pytest.mark.essential)
     form_turns.mark_other_forms_slow(item)
 
 

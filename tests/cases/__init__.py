@@ -35,9 +35,12 @@ def by_default(these, those=()):
     return pytest.mark.parametrize(("name", "label"), sample([*these, *others], these))
 
 
-def sample(names, default):
-    """Parameters: those of `default` by default, the others in the slow lane."""
-    assert all(name in names for name in default), f"{default} are not all among {[*names]}"
+def sample(names, default=None):
+    """Parameters that are all `slow`, except for those of `default`, or else the first."""
+    names = [*names]
+    if default is None:
+        default = names[:1]
+    assert all(name in names for name in default), f"{default} are not all among {names}"
     return [
         pytest.param(
             *(name if isinstance(name, tuple) else [name]),
@@ -45,11 +48,6 @@ def sample(names, default):
         )
         for name in names
     ]
-
-
-def essential_if(condition, *values):
-    """A case of a slow test, which `.ci/run` runs if the condition holds."""
-    return pytest.param(*values, marks=[pytest.mark.essential] if condition else [])
 
 
 def one_in(count, names):

@@ -13,6 +13,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from orbax.checkpoint._src.serialization import serialization
 
 import jaxdist as jd
@@ -246,11 +247,10 @@ MESHES = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("saved", "restored"),
-    [("workers first", "workers last"), ("workers last", "other devices")],
+    sample([("workers first", "workers last"), ("workers last", "other devices")]),
 )
 def test_a_state_is_restored_bit_for_bit_on_a_mesh_of_another_order(tmp_path, saved, restored):
     def loss(params, batch, key):

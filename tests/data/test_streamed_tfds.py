@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import runs
 import tensorflow_datasets as tfds
+from cases import sample
 from stand_ins import counted_bucket, object_stores, prepared_sets
 
 import jaxdist as jd
@@ -106,9 +107,8 @@ def limit_cache(monkeypatch, folder, *, shards):
     return shards * shard_bytes
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("bucket", ["tfrecord", "array_record"], indirect=True)
+@pytest.mark.medium
+@pytest.mark.parametrize("bucket", sample(["tfrecord", "array_record"]), indirect=True)
 def test_two_epochs_pass_through_a_small_cache_and_equal_those_of_a_disk(
     sets, bucket, cache, monkeypatch, request
 ):
@@ -270,9 +270,8 @@ def test_an_epoch_from_s3_survives_dropped_connections(sets, monkeypatch, file_f
     assert min(len(set(batch // SHARD_SIZE)) for step in numbers for batch in step) >= 3
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize(("scheme", "value"), [("gs", "my-project"), ("s3", "true")])
+@pytest.mark.medium
+@pytest.mark.parametrize(("scheme", "value"), sample([("gs", "my-project"), ("s3", "true")]))
 def test_the_variable_of_the_guide_makes_the_requester_pay_for_every_read(
     sets, monkeypatch, scheme, value
 ):

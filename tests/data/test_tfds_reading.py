@@ -8,6 +8,7 @@ import jax
 import numpy as np
 import pytest
 import tensorflow_datasets as tfds
+from cases import sample
 from stand_ins import object_stores, prepared_sets
 
 import jaxdist as jd
@@ -193,9 +194,10 @@ def test_a_cache_that_cannot_be_written_does_no_harm(wines, cache):
     assert load_numbers(None) == list(range(30))
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize(("scheme", "file_format"), [("s3", "tfrecord"), ("gs", "array_record")])
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("scheme", "file_format"), sample([("s3", "tfrecord"), ("gs", "array_record")])
+)
 def test_only_the_files_of_a_split_are_downloaded_and_only_once(sets, cache, scheme, file_format):
     with object_stores.serving(scheme):
         url = object_stores.fresh(scheme)

@@ -6,6 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from flax import nnx
 from jax.sharding import AxisType, NamedSharding, PartitionSpec
 
@@ -43,19 +44,17 @@ def everything(mesh=None):
     return jax.tree.map(lambda x: np.asarray(2 * x + jnp.ones(())), results)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("kind", TYPES)
-@pytest.mark.parametrize("axes", AXES.values(), ids=AXES)
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", sample(TYPES))
+@pytest.mark.parametrize("axes", sample([(x,) for x in AXES.values()]), ids=AXES)
 def test_every_call_of_a_trainer_gives_the_same_bits(axes, kind):
     expected = everything()
     with jax.set_mesh(mesh_with(axes, kind)):
         jax.tree.map(np.testing.assert_array_equal, everything(), expected)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("kind", TYPES)
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", sample(TYPES))
 def test_the_mesh_that_is_set_may_be_that_of_the_trainer(kind):
     mesh = mesh_with(("worker",), kind, devices=W)
     expected = everything()
@@ -63,9 +62,8 @@ def test_the_mesh_that_is_set_may_be_that_of_the_trainer(kind):
         jax.tree.map(np.testing.assert_array_equal, everything(mesh), expected)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("kind", TYPES)
+@pytest.mark.medium
+@pytest.mark.parametrize("kind", sample(TYPES))
 def test_a_run_is_the_same_under_any_mesh(kind, tmp_path):
     def params(folder):
         experiment = jd.Experiment(

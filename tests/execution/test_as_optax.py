@@ -61,9 +61,10 @@ def trainers(trainer, data, steps, *, parts=()):
 
 
 # Those who do not deliver have a gradient all the same in a loop of one's own: it may not be pushed.
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize(("name", "label"), [("downpour", "sums"), *cases.FIRST_OF_FAMILIES])
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    ("name", "label"), cases.sample([("downpour", "sums"), *cases.FIRST_OF_FAMILIES])
+)
 def test_as_optax_takes_the_steps_of_the_trainer(x64, name, label):
     case, data = cases.case(name, label), problem(W)
     trainer = shared_trainer(name, label, workers=W, devices=W)

@@ -41,9 +41,8 @@ def trained(form, batch, **options):
     return trainer.readout(state), metrics["loss"]
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("parts", [2, 4])
+@pytest.mark.medium
+@pytest.mark.parametrize("parts", sample([2, 4]))
 def test_class_weights_are_whole_in_every_microbatch(parts):
     expected = trained(SIMULATED, examples())
     params = trained(SIMULATED, examples(), accumulate=parts, batch_axes={"weights": None})
@@ -226,9 +225,8 @@ def running_mean(form, *, features=5, steps=400, **options):
     return float(stats["BatchNorm_0"]["mean"][0])
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("options", [{"compute_dtype": jnp.bfloat16}, {"accumulate": 4}])
+@pytest.mark.medium
+@pytest.mark.parametrize("options", sample([{"compute_dtype": jnp.bfloat16}, {"accumulate": 4}]))
 def test_running_statistics_are_neither_cast_nor_split(standard_promotion, options):
     expected = 100.0 * (1.0 - 0.99**400)  # 98.2; in bfloat16 it stands still at 64.5
     means = running_mean(SIMULATED, batch_axes={"stats": None}, **options)

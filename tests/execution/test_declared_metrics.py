@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from support.call_forms import in_every_form, in_every_form_with_workers
 
 import jaxdist as jd
@@ -76,9 +77,8 @@ def test_a_scan_counts_only_the_workers_of_each_step(form, reproducible):
     assert_metrics_of(jax.tree.map(lambda x: np.asarray(x)[1], metrics))
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("is_private", [False, True])
+@pytest.mark.medium
+@pytest.mark.parametrize("is_private", sample([False, True]))
 def test_a_run_records_the_metrics_of_the_whole_batch(tmp_path, standard_promotion, is_private):
     # With all records in a batch, a private run samples each of them.
     stream = jd.data.Stream(BATCH, np.arange(16).reshape(2, 8), batch_size=8, seed=0)

@@ -246,9 +246,8 @@ def test_idle_workers_deliver_nothing(form, devices):
     assert (np.asarray(trainer.gradient_at(state))[~busy] > 0).all()
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("devices", [2, 8])
+@pytest.mark.medium
+@pytest.mark.parametrize("devices", cases.sample([2, 8]))
 def test_metrics_of_workers_are_their_own_and_cost_no_message(devices):
     def loss(x, batch, key):
         return jnp.sum((x - batch) ** 2), {"aim": batch}
@@ -275,9 +274,8 @@ def test_metrics_of_workers_are_their_own_and_cost_no_message(devices):
     assert active.sum() == 4
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("devices", [1, 2, 8])
+@pytest.mark.medium
+@pytest.mark.parametrize("devices", cases.sample([1, 2, 8]))
 def test_a_scan_of_steps_reports_the_means_of_those_that_deliver(devices):
     def loss(x, batch, key):
         return jnp.sum((x - batch) ** 2), {"aim": batch}

@@ -133,8 +133,7 @@ def test_a_loss_that_runs_under_jit_has_the_same_gradient_in_a_worker(
 SEARCHING = {"lbfgs": jd.lbfgs, "all_reduce": lambda: jd.all_reduce(optax.lbfgs())}
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(SEARCHING, ["lbfgs"]))
 @pytest.mark.parametrize("devices", sample([2, 4], [2]))
 def test_a_line_search_differentiates_such_a_loss(standard_promotion, devices, name):
@@ -149,8 +148,7 @@ def test_a_line_search_differentiates_such_a_loss(standard_promotion, devices, n
     np.testing.assert_allclose(trainer.readout(state), best, atol=1e-4)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, 2], [2]))
 def test_gradients_of_gradients_are_those_of_jax(x64, devices):
     """An algorithm may differentiate `objective` twice, in reverse mode."""
@@ -205,8 +203,7 @@ def test_remat_and_the_scopes_of_a_loss_stay_in_the_program(form, devices):
     assert "optimization_barrier" in lowered.as_text()
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options", sample([{}, {"accumulate": 2}, {"reproducible": True}], [{"accumulate": 2}])
 )

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from flax import linen as nn
 from flax import nnx
 from jax.sharding import AxisType
@@ -157,9 +158,8 @@ def by_hand():
     return params, np.tanh(X[0] @ params["up"]) @ params["down"]
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize(("devices", "options"), [(2, {}), (1, {}), (1, {"accumulate": 2})])
+@pytest.mark.medium
+@pytest.mark.parametrize(("devices", "options"), sample([(2, {}), (1, {}), (1, {"accumulate": 2})]))
 def test_a_model_for_explicit_axes_trains_with_its_own_layout(devices, options):
     mesh = jax.make_mesh((devices, 2), ("worker", "tp"), axis_types=(AxisType.Explicit,) * 2)
     expected, output = by_hand()

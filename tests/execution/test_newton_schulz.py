@@ -1,5 +1,6 @@
 """A user's Muon gives the same results on a worker with several devices, and sends little between them."""
 
+import itertools
 from functools import partial
 
 import jax
@@ -79,9 +80,13 @@ def assert_as_unsharded(algorithm, model, **options):
     np.testing.assert_allclose(trained(algorithm, model, **options), expected, atol=1e-5)
 
 
-@pytest.mark.essential_first
-@pytest.mark.parametrize("workers", [2, 4])
-@pytest.mark.parametrize("name", MODELS)
+@pytest.mark.parametrize(
+    ("name", "workers"),
+    [
+        pytest.param("stacked", 2, marks=pytest.mark.essential),
+        *[*itertools.product(MODELS, [2, 4])][1:],
+    ],
+)
 def test_any_layout_has_the_unsharded_results_and_sends_a_matrix_at_most_once(name, workers):
     count, shape, *_ = model = MODELS[name]
     assert_as_unsharded(local(muon()), model, workers=workers)
@@ -105,8 +110,9 @@ ALGORITHMS = {
 }
 
 
-@pytest.mark.essential_first
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(
+    "name", [pytest.param("all_reduce", marks=pytest.mark.essential), *[*ALGORITHMS][1:]]
+)
 def test_the_iterations_are_divided_wherever_muon_stands(name, monkeypatch):
     algorithm, model = ALGORITHMS[name](), MODELS["short stacks"]
     assert_as_unsharded(algorithm, model, workers=4)

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import one_in
+from cases import one_in, sample
 from flax import nnx
 from jax.sharding import AxisType, PartitionSpec
 from support.call_forms import SIMULATED, in_every_form, in_every_form_with_workers
@@ -249,9 +249,8 @@ def test_a_loss_that_draws_without_its_key_is_rejected(form):
         trainer.step(trainer.init(params), X[0])
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("with_function", [False, True])
+@pytest.mark.medium
+@pytest.mark.parametrize("with_function", sample([False, True]))
 def test_a_sweep_over_a_setting_of_the_module_trains_each_with_its_own(with_function, tmp_path):
     class Scaled(nnx.Module):
         def __init__(self, scale):

@@ -54,8 +54,7 @@ METHODS = {
 }  # fmt: skip
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sample(METHODS, ["gossip"]))
 def test_any_default_generator_gives_one_trajectory_on_any_layout(
     standard_promotion, generator, name

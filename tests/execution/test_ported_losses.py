@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from support.call_forms import in_every_form, in_every_form_with_workers
 from trajectories import mesh_of
 
@@ -104,10 +105,9 @@ def test_a_carried_legacy_key_that_is_also_read_as_numbers_keeps_its_bits(form, 
     np.testing.assert_array_equal(metrics["workers"]["total"], [3, 3])
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.interop
-@pytest.mark.parametrize("devices", [1, 2, 4])
+@pytest.mark.parametrize("devices", sample([1, 2, 4]))
 def test_the_default_adjoint_of_diffrax_gives_the_gradient_of_plain_jax(devices):
     diffrax = pytest.importorskip("diffrax")
 

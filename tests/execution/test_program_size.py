@@ -25,8 +25,7 @@ def text_of(algorithm, leaves, devices):
     return trainer.lower([jnp.eye(4)] * leaves, np.ones((W, 1, 4), np.float32)).as_text()
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize("devices", sample([1, W], [W]))
 def test_a_program_does_not_grow_with_leaves_times_rounds(devices):
     def growth(leaves):

@@ -9,7 +9,7 @@ import jax
 import pytest
 import runs
 import scaling
-from cases import essential_if
+from cases import sample
 from support import scaling_cases
 
 # The cases that cannot scale. They warn with the size, and docs/reference/sharding_reference.md lists them.
@@ -32,7 +32,7 @@ WITH_OTHER_STATE = {
     "downpour: sharded",
     "push_sum: one-way rounds, delay 3",
 }
-ESSENTIAL = {("diloco: nesterov", "annotated"), ("sharded_all_reduce: momentum", "tensor")}
+IN_CI = [("diloco: nesterov", "annotated"), ("sharded_all_reduce: momentum", "tensor")]
 
 
 def list_algorithms():
@@ -42,7 +42,7 @@ def list_algorithms():
     return [name for name in scaling_cases.ALGORITHMS if name in kept]
 
 
-def each_of(cases, *, variants_take_turns):
+def each_of(cases, *, variants_take_turns, in_ci=None):
     """Parametrizes a test with cases and their layouts.
 
     The layout `tensor` asks the most: it splits two axes of each array, by a function of the user. The others
@@ -61,8 +61,7 @@ def each_of(cases, *, variants_take_turns):
         else:
             pairs.append((name, "tensor"))
         subjects.add(subject)
-    parameters = [essential_if(pair in ESSENTIAL, *pair) for pair in pairs]
-    return pytest.mark.parametrize(("name", "layout"), parameters)
+    return pytest.mark.parametrize(("name", "layout"), sample(pairs, in_ci))
 
 
 def check(name, layout):
@@ -80,15 +79,14 @@ def check(name, layout):
     assert ("warns:" in done.stdout) == (name in WHOLE), done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.processes
-@each_of(list_algorithms(), variants_take_turns=True)
+@each_of(list_algorithms(), variants_take_turns=True, in_ci=IN_CI)
 def test_an_algorithm_scales_or_warns(name, layout):
     check(name, layout)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.processes
 @each_of(scaling_cases.COMPRESSORS, variants_take_turns=True)
 def test_a_compressor_scales_or_warns(name, layout):
@@ -102,8 +100,7 @@ def test_an_aggregator_scales_or_warns(name, layout):
     check(name, layout)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.processes
 @each_of(scaling_cases.FEATURES, variants_take_turns=False)
 def test_a_feature_scales_or_warns(name, layout):

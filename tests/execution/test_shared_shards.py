@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from jax import P
 from jax.sharding import Mesh
 from support.compilations import compilations
@@ -175,9 +176,8 @@ def test_weights_that_no_worker_moves_stay_as_they_are(standard_promotion):
         jax.tree.map(np.testing.assert_array_equal, trainer.readout(state), params)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("axes", [None, {"fsdp": 2}])
+@pytest.mark.medium
+@pytest.mark.parametrize("axes", sample([None, {"fsdp": 2}]))
 def test_only_an_outer_step_sends_and_no_more_than_a_ring(axes):
     params = {"blocks": make_params(np.float32)["blocks"]}
     batches = make_batches(3, 4, np.float32)

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from jax import P
 from jax.sharding import Mesh, NamedSharding
 
@@ -113,11 +114,10 @@ def test_an_array_keeps_its_values_on_any_other_mesh(workers, fsdp):
     np.testing.assert_array_equal(made, x)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("workers", [2, 4])
+@pytest.mark.medium
+@pytest.mark.parametrize("workers", sample([2, 4]))
 @pytest.mark.parametrize(
-    "spec", [P("model", "fsdp"), P(("fsdp", "model")), P("fsdp"), P(None, "model")], ids=str
+    "spec", sample([P("model", "fsdp"), P(("fsdp", "model")), P("fsdp"), P(None, "model")]), ids=str
 )
 def test_any_model_looks_up_tokens_in_a_table_that_is_split_on_two_axes(spec, workers):
     draw = np.random.default_rng(0)
@@ -191,9 +191,8 @@ def test_a_small_state_takes_the_layout_of_the_new_mesh_in_a_resize(old):
     np.testing.assert_array_equal(after.readout(state)["w"], weights)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize(("workers", "rows"), [(2, 4), (4, 2), (2, 1)])
+@pytest.mark.medium
+@pytest.mark.parametrize(("workers", "rows"), sample([(2, 4), (4, 2), (2, 1)]))
 def test_a_loss_takes_its_labels_from_the_logits_of_a_tied_table(workers, rows):
     def tied(table, tokens, key):
         logits = table[tokens] @ table.T

@@ -80,8 +80,9 @@ DATA = """
     return jd.Experiment("""
 
 
-@pytest.mark.essential_first
-@pytest.mark.parametrize(("batch_size", "steps"), [(3, 0), (2, 10)])
+@pytest.mark.parametrize(
+    ("batch_size", "steps"), [pytest.param(3, 0, marks=pytest.mark.essential), (2, 10)]
+)
 def test_differing_evaluation_data_are_rejected_before_they_are_mixed(tmp_path, batch_size, steps):
     """In the first batch before the first step, in others at the first evaluation."""
     config = tmp_path / "unlike.py"

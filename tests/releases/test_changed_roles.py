@@ -94,8 +94,9 @@ def assert_steps(model, **steps):
         np.testing.assert_allclose(model[name], w, atol=1e-6, err_msg=name)
 
 
-@pytest.mark.essential_first
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize(
+    "name", [pytest.param("all_reduce", marks=pytest.mark.essential), *[*ALGORITHMS][1:]]
+)
 def test_other_selectors_keep_weights_and_momentum_also_after_a_crash(name, tmp_path, monkeypatch):
     algorithm = ALGORITHMS[name](MOMENTUM)
     trained(tmp_path, algorithm, 2, frozen="a")

@@ -6,13 +6,13 @@ from pathlib import Path
 import half_precision
 import numpy as np
 import pytest
-from cases import essential_if
+from cases import sample
 
 import jaxdist as jd
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", [essential_if(x == "kept", x) for x in half_precision.DTYPES])
+@pytest.mark.medium
+@pytest.mark.parametrize("name", sample(half_precision.DTYPES, ["kept"]))
 def test_a_run_in_half_precision_resumes(name, tmp_path, standard_promotion):
     with tarfile.open(Path(__file__).with_name("half_precision.tar.xz")) as archive:
         archive.extractall(tmp_path, filter="data")

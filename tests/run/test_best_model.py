@@ -8,6 +8,7 @@ import numpy as np
 import optax
 import pytest
 import safetensors.numpy
+from cases import sample
 
 import jaxdist as jd
 from jaxdist.cli import main
@@ -322,10 +323,9 @@ def test_a_plateau_with_a_tiny_factor_halts_any_algorithm(name, tmp_path):
     assert losses[24] == losses[8] != losses[2]
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:changed after step")
-@pytest.mark.parametrize(("target", "last_step"), [(0.5, 12), (5.0, 24)])
+@pytest.mark.parametrize(("target", "last_step"), sample([(0.5, 12), (5.0, 24)]))
 def test_early_stopping_compares_only_scores_of_the_present_evaluation(target, last_step, tmp_path):
     first = make_experiment(steps=8, stop=jd.early_stopping(patience=3))
     jd.train(first, tmp_path)

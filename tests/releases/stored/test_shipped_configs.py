@@ -8,7 +8,7 @@ from pathlib import Path
 import jax
 import numpy as np
 import pytest
-from cases import essential_if
+from cases import sample
 from runs import CONFIGS
 from shipped_runs import ARCHIVE, RUNS, STEP, SWEEP
 from stored_runs import RELEASES, STOP, assert_same, expected, lines, shell, unpack, unpack_data
@@ -77,10 +77,8 @@ def test_a_config_that_fails_points_to_the_changelog(name, command, capsys):
     assert "has stored this run, and CHANGELOG.md says" in capsys.readouterr().err
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "name", [essential_if(name in ("job", "fedavg", "method"), name) for name in RUNS]
-)
+@pytest.mark.medium
+@pytest.mark.parametrize("name", sample(RUNS, ["job", "fedavg", "method"]))
 def test_an_updated_config_evaluates_exports_and_resumes(name):
     run = RUNS[name]
     file, *flags = run.now.split()

@@ -4,7 +4,7 @@ import json
 
 import jax
 import pytest
-from cases import essential_if
+from cases import sample
 from stored_runs import (
     HERE,
     LAUNCH,
@@ -55,9 +55,9 @@ def _as_users_have_it(tmp_path, monkeypatch, standard_promotion):
 
 
 @pytest.mark.parametrize(
-    ("release", "name"), [essential_if(name == "parts", release, name) for release, name in STOPPED]
+    ("release", "name"), sample(STOPPED, [x for x in STOPPED if x[1] == "parts"])
 )
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name, tmp_path):
     run, config = unpack(release, name, tmp_path)
     then, begun = expected(release)[name], lines(run)
@@ -85,11 +85,8 @@ def test_an_exported_model_of_a_table_predicts_new_rows(release, tmp_path):
     assert [row["defaulted"] for row in predicted] == ["yes", "no"]
 
 
-@pytest.mark.parametrize(
-    ("release", "folder"),
-    [essential_if((release, folder) in JOINT_IN_CI, release, folder) for release, folder in JOINT],
-)
-@pytest.mark.slow
+@pytest.mark.parametrize(("release", "folder"), sample(JOINT, JOINT_IN_CI))
+@pytest.mark.medium
 def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tmp_path):
     jobs = {name: unpack(release, name, tmp_path)[0] for name in MEETINGS[folder][2]}
     unpack(release, folder, tmp_path)

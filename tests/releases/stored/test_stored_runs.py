@@ -8,7 +8,7 @@ import time
 import jax
 import numpy as np
 import pytest
-from cases import essential_if
+from cases import sample
 from stored_runs import (
     FAMILIES,
     HERE,
@@ -54,9 +54,9 @@ def test_a_checkpoint_holds_the_parameters_that_it_held(release, place, tmp_path
 
 @pytest.mark.parametrize(
     ("family", "release"),
-    [essential_if((x, y) in IN_CI, x, y) for x in FAMILIES for y in RELEASES],
+    sample([(x, y) for x in FAMILIES for y in RELEASES], IN_CI),
 )
-@pytest.mark.slow
+@pytest.mark.medium
 def test_a_killed_run_resumes_like_an_uninterrupted_run(release, family, tmp_path):
     run, config = unpack(release, family, tmp_path)
     then = expected(release)[family]

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from stand_ins import counted_bucket, object_stores, prepared_sets
 from support.second_runs import collect_warnings
 
@@ -105,11 +106,10 @@ def replace_later_shards(url, source):
     return target
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("scheme", "of_copy", "of_equal_sizes"),
-    [("gs", [], CHANGED), ("s3", [], UNKNOWN), ("memory", [UNKNOWN], UNKNOWN)],
+    sample([("gs", [], CHANGED), ("s3", [], UNKNOWN), ("memory", [UNKNOWN], UNKNOWN)]),
 )
 def test_a_run_resumes_on_a_copy_and_names_other_shards(scheme, of_copy, of_equal_sizes, sets):
     def summarize(warnings):

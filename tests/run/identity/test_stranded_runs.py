@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from support.second_runs import (
     X,
     collect_warnings,
@@ -168,10 +169,9 @@ UNSEEDED = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("is_same_object", [False, True])
-@pytest.mark.parametrize("name", UNSEEDED)
+@pytest.mark.medium
+@pytest.mark.parametrize("is_same_object", sample([False, True]))
+@pytest.mark.parametrize("name", sample(UNSEEDED))
 def test_an_unseeded_loader_continues_and_says_so_once(name, is_same_object, monkeypatch):
     task = make_task()._replace(stream=UNSEEDED[name]())
     with killed_at_first_save():

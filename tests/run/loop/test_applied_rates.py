@@ -5,6 +5,7 @@ from functools import partial
 import numpy as np
 import optax
 import pytest
+from cases import sample
 
 import jaxdist as jd
 
@@ -78,10 +79,10 @@ def test_a_schedule_may_count_pushes(tmp_path):
     np.testing.assert_allclose(outcome.history["learning_rate"], falling(range(STEPS)), atol=1e-6)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize(
-    "make", [jd.all_reduce, jd.sharded_all_reduce, partial(jd.sharded_all_reduce, unit="leaf")]
+    "make",
+    sample([jd.all_reduce, jd.sharded_all_reduce, partial(jd.sharded_all_reduce, unit="leaf")]),
 )
 def test_the_rate_of_an_accumulating_optimizer_advances_with_its_updates(tmp_path, make):
     outcome = train(tmp_path, make(optax.MultiSteps(optax.sgd(SCHEDULE), 3)), SCHEDULE)

@@ -6,6 +6,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 
 import jaxdist as jd
 from jaxdist.storage.metric_records import stream_metrics
@@ -57,9 +58,8 @@ def test_a_callback_gets_the_model_every_n_steps_also_after_a_resume(tmp_path):
         jd.load_model(tmp_path, step="best")
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("better", ["lower", "higher"])
+@pytest.mark.medium
+@pytest.mark.parametrize("better", sample(["lower", "higher"]))
 def test_the_best_checkpoint_is_loaded(better, tmp_path):
     keep = jd.checkpoint.Keep(newest=3, best="test/distance")
     jd.train(experiment(6, better, keep=keep), tmp_path, log=str)

@@ -7,6 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 from flax import nnx
 from support.second_runs import killed_at_first_save
 from trajectories import read_global_model
@@ -96,12 +97,11 @@ def train_plain_loop(algorithm):
     raise AssertionError("the loop should stop early")
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.filterwarnings(
     "ignore:the last .* steps", "ignore:steps .* have left the model as it was"
 )
-@pytest.mark.parametrize("name", ALGORITHMS)
+@pytest.mark.parametrize("name", sample(ALGORITHMS))
 def test_a_run_stops_where_a_plain_loop_does_also_if_it_is_killed_and_extended(name, tmp_path):
     def train(folder, steps=STEPS):
         experiment = make_experiment(ALGORITHMS[name](make_optimizer()), steps)

@@ -183,9 +183,8 @@ def noisy(better="higher"):
     )
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.medium
+@pytest.mark.parametrize("layout", sample(LAYOUTS))
 def test_a_key_depends_on_the_seed_and_the_batch_alone(layout):
     first = measured({"a": noisy()})
     assert measured({"a": noisy()}, **layout) == pytest.approx(first, rel=1e-6)

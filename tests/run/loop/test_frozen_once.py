@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from cases import sample
 
 import jaxdist as jd
 from jaxdist.errors import NoMemory
@@ -126,9 +127,8 @@ def test_an_evaluation_without_memory_costs_no_step(tmp_path, monkeypatch):
     assert [record["step"] for record in stream_metrics(tmp_path)] == [1, 2, 3, 4, 5, 6]
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("is_same", [True, False])
+@pytest.mark.medium
+@pytest.mark.parametrize("is_same", sample([True, False]))
 @pytest.mark.filterwarnings("ignore:changed after step 2. the initial parameters")
 @pytest.mark.filterwarnings("ignore:the frozen weights come from")
 def test_a_resumed_run_shares_the_tasks_weights_only_if_they_are_the_stored_ones(

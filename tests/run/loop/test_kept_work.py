@@ -9,6 +9,7 @@ import jax.numpy as jnp
 import optax
 import pytest
 import runs
+from cases import sample
 from support.second_runs import HELD_OUT, make_experiment, make_task
 
 import jaxdist as jd
@@ -66,9 +67,8 @@ def test_a_longer_run_keeps_the_model_with_which_it_had_finished(tmp_path):
     assert list_saved_steps(tmp_path) == [6, 16, 20]
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
-@pytest.mark.parametrize("failed_step", [8, 4, 2])
+@pytest.mark.medium
+@pytest.mark.parametrize("failed_step", sample([8, 4, 2]))
 def test_an_error_in_a_callback_costs_no_step_and_the_next_start_calls_it_again(
     failed_step, tmp_path
 ):

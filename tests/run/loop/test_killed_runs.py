@@ -64,8 +64,9 @@ def test_a_run_killed_at_random_steps_ends_bit_identical(tmp_path):
     assert parameters(config, folder) == parameters(config, tmp_path / "whole")
 
 
-@pytest.mark.essential_first
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGUSR1])
+@pytest.mark.parametrize(
+    "number", [pytest.param(signal.SIGINT, marks=pytest.mark.essential), signal.SIGUSR1]
+)
 def test_a_stopped_run_saves_and_says_how_to_resume(tmp_path, number):
     config, folder = runs.small(tmp_path), tmp_path / "run"
     arguments = ["train", config, "--slow", "0.05", "--workdir", str(folder)]

@@ -40,8 +40,7 @@ def drawn(steps):
     return np.random.default_rng(0).normal(size=(steps, 8, 3)).astype(np.float32)
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.parametrize("capacity", sample([5, 8], [5]))
 @pytest.mark.parametrize("devices", sample([1, 2, 8], [2]))
 def test_records_are_the_means_that_a_step_reports(devices, capacity):

@@ -15,6 +15,7 @@ import numpy as np
 import optax
 import pytest
 import safetensors
+from cases import sample
 from runs import CONFIGS, ROOT
 from stand_ins import object_stores
 from support import joint_jobs, pages
@@ -161,17 +162,18 @@ def leave_draft(old, new):
     )  # Outside of the tests, a run keeps its programs.
 
 
-@pytest.mark.slow
-@pytest.mark.essential_first
+@pytest.mark.medium
 @pytest.mark.usefixtures("_hospitals")
 @pytest.mark.parametrize(
     ("old", "new"),
-    [
-        ("epsilon = 3", "epsilon = 8"),
-        ("epsilon = 3", "epsilon = 1\ndelta = 1e-6"),
-        ("max = 80", "max = 90"),
-        ("[members]\n", "[members]\nWEST"),
-    ],
+    sample(
+        [
+            ("epsilon = 3", "epsilon = 8"),
+            ("epsilon = 3", "epsilon = 1\ndelta = 1e-6"),
+            ("max = 80", "max = 90"),
+            ("[members]\n", "[members]\nWEST"),
+        ]
+    ),
 )
 def test_a_founder_that_is_alone_may_replace_its_terms(old, new):
     leave_draft(old, new.replace("WEST", Path("west.pub").read_text()))

@@ -132,8 +132,14 @@ def test_without_shared_metrics_sites_stop_when_all_want_to(tmp_path):
     assert sum("examples are fewer than min_examples=31" in line for line in lines) == 2
 
 
-@pytest.mark.essential_first
-@pytest.mark.parametrize("fault", ["leaves", "has new examples", "has no finite metric"])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        pytest.param("leaves", marks=pytest.mark.essential),
+        "has new examples",
+        "has no finite metric",
+    ],
+)
 @pytest.mark.filterwarnings("ignore:.*the evaluation")
 @pytest.mark.filterwarnings("ignore:the sites vote on when to stop")
 def test_the_decisions_follow_the_others_if_a_site_cannot_evaluate_as_before(tmp_path, fault):

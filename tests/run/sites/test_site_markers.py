@@ -10,7 +10,7 @@ import jax
 import numpy as np
 import optax
 import pytest
-from cases import essential_if
+from cases import sample
 from PIL import Image
 from support import joint_jobs
 
@@ -119,11 +119,9 @@ TASKS = (
 )
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore::jaxdist.ResultWarning")
-@pytest.mark.parametrize(
-    "make", [essential_if(x in (make_table, make_sentiment), x) for x in TASKS]
-)
+@pytest.mark.parametrize("make", sample(TASKS, [make_table, make_sentiment]))
 def test_no_marker_leaves_a_site(make, tmp_path, monkeypatch):
     """Site 0 has markers in its cells, texts, files, paths, options and host name."""
     written = {}

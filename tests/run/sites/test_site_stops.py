@@ -8,7 +8,7 @@ from functools import partial
 import numpy as np
 import optax
 import pytest
-from cases import essential_if
+from cases import sample
 from support import joint_jobs
 from support.joint_jobs import PERIOD
 
@@ -68,9 +68,9 @@ CASES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.* was stopped (after|before)")
-@pytest.mark.parametrize("case", [essential_if("upload" in x, x) for x in CASES])
+@pytest.mark.parametrize("case", sample(CASES, [x for x in CASES if "upload" in x]))
 def test_a_run_saves_during_a_transfer_and_resumes_exactly(case, link, tmp_path, monkeypatch):
     algorithm, options, method, prefix, step = CASES[case]
 

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
-from cases import essential_if
+from cases import sample
 from references import inner
 from references.absences import diloco_with_absences
 from support import joint_jobs
@@ -76,8 +76,8 @@ METHODS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", [essential_if(x == "diloco", x) for x in METHODS])
+@pytest.mark.medium
+@pytest.mark.parametrize("name", sample(METHODS, ["diloco"]))
 def test_two_sites_equal_one_run_with_all_workers(tmp_path, job, name):
     options = {"loss_fn": joint_jobs.noisy_loss}
     given = {"steps": 3 * PERIOD, "algorithm": METHODS[name](), "options": options}
