@@ -1,197 +1,179 @@
-"""Four sites pre-train a Llama through an S3 server on a slow link, compared with data parallelism.
+"""Times four sites on a slow link, and one site with all the data, until they reach the same loss.
 
-    python -m benchmarks four_sites    # eight hours of one core; needs the extra test, root and iproute2
-    python -m benchmarks four_sites --small --seeds 1 --plot small.svg    # ten minutes
+    python -m benchmarks four_sites    # 2.5 hours on two idle cores; needs the extra test, root and iproute2
 
-The Llama of configs/language_model.py sees ten tokens for each parameter, which is 1.2 epochs of CPython's
-standard library. Each site has a quarter of the files, and one site alone sees a quarter of the tokens. The
-loss is in nats per byte. Finished runs are kept, so a stopped command continues, unless the code has changed.
+Both sides run `jaxdist train` with seed 1, and with the model and the options of site_settings.py. A site has
+half of a core on both sides. The minutes include compiling, evaluating and saving. Finished runs are kept, so
+a stopped command continues, unless the code has changed.
 
-- The real sites run `jaxdist train --recipe one_bit` with seed 1, through a local S3 server (moto). Their
-  bytes and times are measured. The bytes are all that crossed the link, with headers, polling and snapshots.
-  The minutes include compiling, evaluating and saving.
-- The other rows are trained in one launch, and their bytes and times are computed. A step takes as long as
-  that of a real site, which shares the cores with three others, and overlaps perfectly with a ring all-reduce
-  without headers. Gradients in bfloat16 would halve the bytes of float32.
-- The bytes are those on a site's own connection. A ring needs no server, so a byte crosses the shared link
-  only once, and the sites' saving on that link is half of the table's. The times account for this.
-
-All settings were chosen with seed 0 on a validation set, at 115,008 parameters. Data parallelism has the
-settings of `site_tuning`, and all of the recipe that is not about communication: its linear decay, and its
-rate and momentum for the embedding. The large model has five layers in place of two, twice the width and the
-batch, and half the learning rate. Nothing was tuned for its loss.
+- The four sites each have a quarter of the files, and share one link to a local S3 server (moto), which also
+  runs on their cores. The bytes are all that crossed the link, with headers, polling and snapshots.
+- The single site has all files, no link, and the optimizer of data parallelism. Its learning rate decays to
+  zero, so each batch and length in `TRIALS` is a training of its own. Its time to the loss of the four sites
+  is interpolated between a training that ends above that loss and one that ends below it.
+- The two sides run one after the other, so a machine whose speed varies could flatter the four sites. The
+  result therefore also has the time of the single site at its best pace.
 """
 
-import json
+import itertools
 import math
-import platform
-import statistics
-from collections.abc import Mapping, Sequence
+import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from benchmarks.convergence import curves
-from benchmarks.cross_site.link_rates import RECIPE
-from benchmarks.cross_site.real_sites import train_sites
-from benchmarks.cross_site.recipe_trials import format_losses
-from benchmarks.cross_site.site_tuning import CHOSEN, CONFIG, FOLDER, SITES, SMALL, Options, train
+from benchmarks.cross_site import real_sites, site_settings
+from benchmarks.cross_site.site_tuning import FOLDER, Options
 from benchmarks.harness.provenance import load_or_run
 from benchmarks.harness.site_network import ROOT, isolated
 from jaxdist.errors import Refused
-from jaxdist.plan.site_rounds import FLOAT32_BITS, INT4_BITS, count_ring_bits
-from jaxdist.run.config import config_module
-from jaxdist.utils.arguments import check_count
 
-# 5,100 steps of 2,048 bytes are 10.3 tokens for each of the 1,017,216 parameters.
-LARGE = SMALL | {"layers": 5, "width": 128, "batch_size": 8, "steps": 5100, "test_windows": 1024}
 PLOT = ROOT / "docs" / "results" / "four_sites.svg"
-EVALUATIONS = 5
-SHARED_WITH_BASELINE = ("linear_decay", "decay_to", "embedding_rate", "embedding_momentum")
-BASELINE, COMPRESSED = "data parallelism, float32", "data parallelism, four bits"
-SIMULATED, REAL, ALONE = "four sites in one launch", "four real sites", "one site alone"
-RING_BITS = {BASELINE: FLOAT32_BITS, COMPRESSED: INT4_BITS, ALONE: 0}
-Result = Mapping[str, Any]
+SITES_NAME = "four sites"
+POOLED_NAME = "one site with all the data"
+# The learning rate is higher than that of data parallelism by the same factor as in `site_settings.FAST`.
+TRIALS = (
+    {"batch_size": 64, "steps": 2280, "learning_rate": 0.014},
+    {"batch_size": 96, "steps": 1560, "learning_rate": 0.014},
+    {"batch_size": 64, "steps": 1680, "learning_rate": 0.014},
+)
 
 
-class Cost(NamedTuple):
-    """What a training costs on the link.
+class Curve(NamedTuple):
+    """The options of a training, and the test losses and times of its evaluations.
 
     Attributes:
-      seconds: the time of each evaluation.
-      site_bytes: what a site has uploaded and downloaded.
+      least_minutes: for a single site, the time of its steps alone if all had run at its best pace.
     """
 
-    seconds: Sequence[float]
-    site_bytes: float
+    options: Options
+    losses: Sequence[float]
+    minutes: Sequence[float]
+    least_minutes: float
 
 
-def list_settings(size: Options) -> dict[str, Options]:
-    """The options of each row that trains in one launch."""
-    recipe = config_module.load(CONFIG).RECIPES[RECIPE]
-    shared = size | {"evaluate_every": size["steps"] // EVALUATIONS}
-    baseline = shared | json.loads(CHOSEN.read_text("utf-8"))["data parallelism"]
-    baseline |= {name: recipe[name] for name in SHARED_WITH_BASELINE}
-    # The config's default learning rate also falls with the width.
-    baseline["learning_rate"] *= SMALL["width"] / size["width"]
-    return {
-        BASELINE: baseline,
-        COMPRESSED: baseline | {"compress": "unbiased_int4"},
-        ALONE: baseline | {"workers": 1},
-        SIMULATED: shared
-        | {"recipe": RECIPE, "period": recipe["period"], "delay": recipe["delay"]},
-    }
+def make_curve(options: Options, result: dict[str, Any]) -> Curve:
+    """The curve of a result of `real_sites`."""
+    minutes = [seconds / 60 for seconds in result["seconds"]]
+    least_minutes = options["steps"] * result.get("best_step_seconds", math.nan) / 60
+    return Curve(options, result["losses"], minutes, least_minutes)
 
 
-def compute_ring_cost(
-    parameters: int, bits: float, *, steps: int, step_seconds: float, megabits: float
-) -> Cost:
-    """The cost of a ring all-reduce that overlaps perfectly. Each byte crosses the shared link once.
+def complete_options(options: Options) -> Options:
+    """Adds what both sides have in common."""
+    return options | {"save_every": options["evaluate_every"], "seed": 1}
 
-    >>> compute_ring_cost(10**6, 32, steps=10, step_seconds=1.0, megabits=48)
-    Cost(seconds=[8.0, 16.0, 24.0, 32.0, 40.0], site_bytes=120000000.0)
+
+def find_rivals(sites: Curve, trials: Sequence[Curve]) -> list[Curve]:
+    """Two trials of one batch that enclose the loss of the sites; the second is the fastest that reaches it.
+
+    The list is empty if there are no such trials.
     """
-    sent_bits = count_ring_bits(parameters, bits, SITES)
-    each = max(step_seconds, SITES * sent_bits / (1e6 * megabits))
-    seconds = np.linspace(0, steps * each, EVALUATIONS + 1)[1:]
-    return Cost(seconds.tolist(), 2 * steps * sent_bits / 8)
+    goal = sites.losses[-1]
+    reaching = [trial for trial in trials if trial.losses[-1] <= goal]
+    if not reaching:
+        return []
+    long = min(reaching, key=lambda trial: trial.minutes[-1])
+    alike = [x for x in trials if x.options["batch_size"] == long.options["batch_size"]]
+    missing = [trial for trial in alike if trial.losses[-1] > goal]
+    if not missing:
+        return []
+    return [min(missing, key=lambda trial: trial.losses[-1]), long]
 
 
-def format_results(results: Mapping[str, Sequence[Result]], costs: Mapping[str, Cost]) -> str:
-    """The table of losses and costs. A gap compares the mean losses of the same seeds."""
-    losses = {name: [run["losses"][-1] for run in runs] for name, runs in results.items()}
+def format_table(sites: Curve, trials: Sequence[Curve]) -> str:
+    """The table of all trainings."""
     lines = [
-        f"| {results[BASELINE][0]['parameters']:,} parameters | seeds | test loss | above float32 (%) "
-        "| MB up and down at a site | minutes | bytes and times are |",
-        "|---|--:|---|--:|--:|--:|---|",
+        "| | batch of a site | steps | learning rate | test loss | minutes |",
+        "|---|--:|--:|--:|--:|--:|",
     ]
-    for name, own in losses.items():
-        gap = statistics.mean(own) / statistics.mean(losses[BASELINE][: len(own)]) - 1
-        cells = [name, str(len(own)), format_losses(own)]
-        cells.append("" if name == BASELINE else f"{100 * gap:z.1f}")
-        if cost := costs.get(name):
-            cells += [f"{cost.site_bytes / 1e6:,.0f}", f"{cost.seconds[-1] / 60:,.0f}"]
-            cells.append("measured" if name == REAL else "computed")
-        else:
-            cells += ["", "", ""]
-        lines.append(f"| {' | '.join(cells)} |")
+    for name, curve in [(SITES_NAME, sites), *((POOLED_NAME, trial) for trial in trials)]:
+        cells = [f"{curve.options[x]:,}" for x in ("batch_size", "steps", "learning_rate")]
+        cells += [f"{curve.losses[-1]:.3f}", f"{curve.minutes[-1]:.1f}"]
+        lines.append(f"| {name} | {' | '.join(cells)} |")
     return "\n".join(lines)
 
 
-def draw(
-    results: Mapping[str, Sequence[Result]], costs: Mapping[str, Cost], megabits: float, file: Path
-) -> None:
-    """Plots the test loss of the first seed against the time on the link."""
+def format_speedup(sites: Curve, rivals: Sequence[Curve]) -> str:
+    """Compares the times to the loss of the sites. The logarithm of the rivals' time is interpolated."""
+    if not rivals:
+        return "No two trials enclose the loss of the four sites, so the times cannot be compared."
+    short, long = rivals
+    share = (short.losses[-1] - sites.losses[-1]) / (short.losses[-1] - long.losses[-1])
+    minutes = short.minutes[-1] ** (1 - share) * long.minutes[-1] ** share
+    least_minutes = short.least_minutes ** (1 - share) * long.least_minutes**share
+    return (
+        f"Interpolated between its two lengths, the single site needs {minutes:.0f} minutes for the loss of "
+        f"the four sites, which is {minutes / sites.minutes[-1]:.1f} times as long.\n"
+        f"At the pace of the fastest twentieth of each training, its steps alone need {least_minutes:.0f} "
+        f"minutes, which is {least_minutes / sites.minutes[-1]:.1f} times as long."
+    )
+
+
+def draw(sites: Curve, trials: Sequence[Curve], megabits: float, file: Path) -> None:
+    """Plots the test loss of both sides against the time."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
-    from matplotlib.ticker import LogLocator, NullFormatter
 
+    named = {f"{SITES_NAME} on a link of {megabits:g} Mbit/s": sites}
+    named |= {f"{POOLED_NAME}, {trial.options['steps']:,} steps": trial for trial in trials}
     with mpl.rc_context(curves.STYLE):
         figure = Figure(figsize=(curves.WIDTH, 3.2), layout="constrained")
         axes = figure.subplots()
-        colors = dict(zip((REAL, BASELINE, COMPRESSED), curves.COLORS, strict=False))
-        for name, cost in costs.items():
-            losses = results[name][0]["losses"]
-            color = colors.get(name, curves.INK)
-            line, kind = ("o-", "measured") if name == REAL else ("o--", "computed")
-            label = f"{name}: {losses[-1]:.3f} ({kind} time)"
-            minutes = np.divide(cost.seconds, 60)
-            axes.plot(minutes, losses, line, color=color, markersize=3, label=label)
-        axes.set_xlabel(f"minutes on a shared link of {megabits:g} Mbit/s (logarithmic)")
-        axes.set(xscale="log", ylabel="test loss (nats per byte)")
-        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-        axes.xaxis.set_major_formatter("{x:g}")
-        axes.xaxis.set_minor_formatter(NullFormatter())
-        figure.legend(frameon=False, loc="outside lower center", ncols=2)
+        axes.axhline(sites.losses[-1], color=curves.INK, linestyle=":", linewidth=0.8)
+        for color, (name, curve) in zip(curves.COLORS, named.items(), strict=False):
+            label = f"{name}: {curve.losses[-1]:.3f}"
+            axes.plot(curve.minutes, curve.losses, "o-", color=color, markersize=3, label=label)
+        axes.set(xlabel="minutes, with half of a core at each site", xlim=0)
+        axes.set(ylabel="test loss (nats per byte)")
+        axes.legend(frameon=False, loc="upper right")
         figure.savefig(file, transparent=True, metadata={"Date": None})
 
 
 def measure(
     *,
-    seeds: int = 3,
-    small: bool = False,
     megabits: float = 10.0,
+    python: str = sys.executable,
     folder: Path = FOLDER,
     plot: Path = PLOT,
 ) -> str:
-    """Trains the real sites once, and the other rows with each seed.
+    """Trains the four sites, and then the trials of the single site.
 
     Args:
-      seeds: their number; they begin at 1, because the tuning has used seed 0
-      small: train the model of the tuning, which has 115,008 parameters
       megabits: the rate of the link, which the uploads and downloads of all sites share
+      python: the interpreter whose standard library is the corpus
       folder: keeps the finished runs
       plot: the .svg file of the plot
     """
-    seeds = check_count("seeds", seeds)
     if not 0 < megabits < math.inf:
         raise Refused(f"--megabits {megabits:g}: expected a positive rate; write --megabits 10")
-    size = SMALL if small else LARGE
-    settings = list_settings(size)
-    recipe = settings[SIMULATED]
+    real_sites.check_cores()
+    corpus = site_settings.find_corpus(python)
 
-    # The real sites come first, because they need root and an idle machine.
-    on_link = recipe | {"save_every": recipe["evaluate_every"], "seed": 1, "megabits": megabits}
-    real = load_or_run(folder, partial(isolated, train_sites), **on_link)
-    results: dict[str, list[Result]] = {}
-    for name, options in settings.items():
-        run = partial(load_or_run, folder, train, **options, held_out="test")
-        results[name] = [run(seed=1 + i) for i in range(seeds)]
-    results[REAL] = [real]
+    options = complete_options(site_settings.make_site_options(site_settings.FAST))
+    train_sites = partial(isolated, real_sites.train_sites)
+    result = load_or_run(folder, train_sites, **options, library=corpus.library, megabits=megabits)
+    sites = make_curve(options, result)
 
-    parameters, step_seconds = results[BASELINE][0]["parameters"], real["step_seconds"]
-    link = {"steps": size["steps"], "step_seconds": step_seconds, "megabits": megabits}
-    costs = {name: compute_ring_cost(parameters, bits, **link) for name, bits in RING_BITS.items()}
-    costs[REAL] = Cost(real["seconds"], real["site_bytes"])
-    draw(results, costs, megabits, plot)
+    settings = [site_settings.make_baseline_options(trial | {"workers": 1}) for trial in TRIALS]
+    train_pooled = partial(isolated, real_sites.train_pooled)
+    trials: list[Curve] = []
+    for pair in itertools.batched(
+        map(complete_options, settings), real_sites.SITES_A_CORE, strict=False
+    ):
+        results = load_or_run(folder, train_pooled, trials=pair, library=corpus.library)
+        trials += map(make_curve, pair, results, strict=True)
 
-    parts = [
-        f"![Test loss against the time on a link of {megabits:g} Mbit/s](../results/{plot.name})",
-        format_results(results, costs),
-        f"A step of a real site took {step_seconds:.2f} s, and the sites trained for "
-        f"{real['training_percent']:.0f} % of the time. "
-        f"The corpus is that of Python {platform.python_version()}.",
+    rivals = find_rivals(sites, trials)
+    draw(sites, rivals or trials, megabits, plot)
+    notes = [
+        format_speedup(sites, rivals),
+        f"A step of the four sites took {result['step_seconds']:.2f} s, and they trained for "
+        f"{result['training_percent']:.0f} % of the time.",
+        f"Each of them uploaded and downloaded {result['site_bytes'] / 1e6:,.0f} MB.",
+        f"The corpus is that of Python {corpus.version}.",
     ]
-    return "\n\n".join(parts)
+    image = f"![Test loss against time, for four sites and for one](../results/{plot.name})"
+    return "\n\n".join([image, format_table(sites, trials), "\n".join(notes)])

@@ -35,7 +35,7 @@ def compute_h100_step_seconds(parameters: float) -> float:
 
 
 def format_rates(
-    *, parameters: float = 1_017_216, step_seconds: float = 0.2, sites: int = SITES
+    *, parameters: float = 1_017_216, step_seconds: float = 0.85, sites: int = SITES
 ) -> str:
     """Computes the rates for a model, and for 1B parameters on eight H100s a site.
 

@@ -28,6 +28,7 @@ from jaxdist.utils.arguments import check_count
 
 CONFIG = Path(__file__).resolve().parents[2] / "configs" / "language_model.py"
 FOLDER, SITES, TRIALS = Path("runs/four_sites"), 4, 16
+LIBRARY = sysconfig.get_path("stdlib")
 Options = dict[str, Any]
 # 1,200 steps of 1,024 bytes are 10.7 tokens for each of the 115,008 parameters.
 SMALL = {"width": 64, "context": 64, "batch_size": 4, "steps": 1200, "test_windows": 2048}
@@ -57,9 +58,9 @@ GRID = {
 }
 
 
-def corpus() -> dict[str, tuple[str, ...]]:
-    """The modules of the standard library: a twentieth to tune on, a twentieth to test, and the rest."""
-    root = Path(sysconfig.get_path("stdlib"))
+def corpus(library: str = LIBRARY) -> dict[str, tuple[str, ...]]:
+    """The modules of a standard library: a twentieth to tune on, a twentieth to test, and the rest."""
+    root = Path(library)
     left_out = ("site-packages", "test", "idle_test", "encodings", "pydoc_data", "_sys", "config-")
     files = sorted(
         str(file)
@@ -71,15 +72,18 @@ def corpus() -> dict[str, tuple[str, ...]]:
     return {"train": train, "validation": tuple(files[::20]), "test": tuple(files[10::20])}
 
 
-def train(*, held_out: str, workers: int = SITES, **options: Any) -> dict[str, Any]:
+def train(
+    *, held_out: str, library: str = LIBRARY, workers: int = SITES, **options: Any
+) -> dict[str, Any]:
     """Trains the config on the corpus, and returns the result of `train_experiment`.
 
     Args:
       held_out: the part of the corpus to evaluate on.
+      library: the folder of the standard library that is the corpus.
       workers: their number; a single one has only the files of the first site.
       **options: of the config. Without `evaluate_every`, only the last step is evaluated.
     """
-    files = corpus()
+    files = corpus(library)
     train_files = files["train"][::SITES] if workers == 1 else files["train"]
     experiment = make_experiment(
         file=train_files, held_out=files[held_out], workers=workers, **options
@@ -148,7 +152,7 @@ def measure(*, trials: int = TRIALS, folder: Path = FOLDER, chosen: Path = CHOSE
     Args:
       trials: the most settings that each side may try
       folder: keeps the finished runs
-      chosen: the file for the best settings, which the benchmark four_sites reads
+      chosen: the file for the best settings, which site_settings.py reads
     """
     trials = check_count("trials", trials)
 

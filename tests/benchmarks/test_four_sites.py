@@ -1,4 +1,4 @@
-"""The comparison of four sites with data parallelism is fair, resumes, and runs the guide's command."""
+"""The comparisons of four sites with their alternatives are fair, resume, and run the guide's commands."""
 
 import doctest
 import functools
@@ -7,9 +7,19 @@ import re
 
 import pytest
 
-from benchmarks.cross_site import four_sites, link_rates, real_sites, recipe_trials, site_tuning
+from benchmarks.cross_site import (
+    four_sites,
+    link_rates,
+    real_sites,
+    recipe_trials,
+    site_loss_gap,
+    site_settings,
+    site_tuning,
+)
 from benchmarks.harness import page, provenance
+from jaxdist.errors import Refused
 from jaxdist.run.config import config_file, config_module
+from jaxdist.run.config.recipes import format_flags
 
 
 @pytest.fixture(autouse=True)
@@ -39,30 +49,74 @@ def test_runs_of_the_same_new_seeds_are_compared_and_none_is_repeated(tmp_path, 
     def train(*, seed, held_out, recipe=None, **options):
         assert held_out == "test"
         seeds.append(seed)
-        return {"losses": [seed + (0.06 if recipe else 0)] * 5, "parameters": 100_000}
+        return {"losses": [9, seed + (0.06 if recipe else 0)], "parameters": 1_000_000}
 
-    def sites(function, *, seed, **options):
-        seeds.append(seed)
-        costs = {
-            "seconds": [2400] * 5,
-            "site_bytes": 2e7,
-            "training_percent": 97,
-            "step_seconds": 1,
-        }
-        return {"losses": [seed + 0.04] * 5, **costs}
-
-    monkeypatch.setattr(four_sites, "train", train)
-    monkeypatch.setattr(four_sites, "isolated", sites)
-    monkeypatch.setattr(four_sites, "draw", lambda *_: None)
-    four_sites.measure(seeds=1, small=True, folder=tmp_path)
+    monkeypatch.setattr(site_loss_gap, "train", train)
+    site_loss_gap.measure(seeds=1, folder=tmp_path)
     assert seeds == [1] * 5
 
-    text = four_sites.measure(small=True, folder=tmp_path)
-    assert seeds[5:] == [2, 3] * 4
-    assert "| four sites in one launch | 3 | 2.060 (1.060–3.060) | 3.0 |" in text
-    assert "| four real sites | 1 | 1.040 | 4.0 | 20 | 40 | measured |" in text
-    # A site moves 1.2 MB in each of 1,200 steps, and the link carries the 19.2 Mbit that all four send.
-    assert "| 2.000 (1.000–3.000) |  | 1,440 | 38 | computed |" in text
+    text = site_loss_gap.measure(folder=tmp_path)
+    assert seeds[5:] == [2, 3] * 5
+    # A site sends 6 MB in each of 5,100 steps and receives as much. The link carries what all four send.
+    assert "| 8 | 3 | 2.000 (1.000–3.000) |  | 61,200 | 1,632 |" in text
+    # In each of 850 rounds, a site uploads one message of 125 kB and downloads three.
+    assert "no delay | 16 | 3 | 2.060 (1.060–3.060) | 3.0 | 425 | 23 |" in text
+    assert "| one site alone | 8 | 3 | 2.000 (1.000–3.000) | 0.0 | 0 | 0 |" in text
+
+
+def test_all_rows_of_four_workers_train_on_equally_many_tokens():
+    settings = site_loss_gap.list_settings().values()
+    assert len({options["batch_size"] * options["steps"] for options in settings}) == 1
+
+
+@pytest.mark.parametrize(
+    ("losses", "sentence", "plotted_minutes"),
+    [
+        # The loss of the sites is halfway between those after 20 and after 45 minutes.
+        (
+            [1.5, 1.3, 1.25, 1.1, 1.0],
+            r"30 minutes .* 3.0 times.*\n.* 25 minutes.* 2.5 times",
+            [20, 45],
+        ),
+        ([1.5, 1.4, 1.3, 1.3, 1.3], "cannot be compared", [10, 20, 25, 45, 60]),
+        ([1.1, 1.1, 1.3, 1.0, 1.0], "cannot be compared", [10, 20, 25, 45, 60]),
+    ],
+)
+def test_the_time_of_the_single_site_is_interpolated_between_two_lengths_of_one_batch(
+    losses, sentence, plotted_minutes, tmp_path, monkeypatch
+):
+    lengths = [100, 200, 250, 450, 600]
+    trials = [{"batch_size": 64 if steps == 250 else 32, "steps": steps} for steps in lengths]
+    plotted = []
+
+    def run(function, *, library, trials=(), **options):
+        if function is real_sites.train_sites:
+            costs = {"site_bytes": 2e7, "training_percent": 97, "step_seconds": 1}
+            return {"losses": [2, 1.2], "seconds": [300, 600], **costs}
+        assert {(x["workers"], x["seed"]) for x in trials} == {(1, 1)}
+        return [
+            {
+                "losses": [2, losses[lengths.index(x["steps"])]],
+                "seconds": [60, 6 * x["steps"]],
+                "best_step_seconds": 5,
+            }
+            for x in trials
+        ]
+
+    monkeypatch.setattr(four_sites, "TRIALS", trials)
+    monkeypatch.setattr(four_sites, "isolated", run)
+    monkeypatch.setattr(four_sites, "draw", lambda sites, rivals, *_: plotted.extend(rivals))
+    monkeypatch.setattr(real_sites, "check_cores", lambda: None)
+    text = four_sites.measure(folder=tmp_path)
+    assert re.search(sentence, text)
+    assert "| four sites | 24 | 1,980 | 0.009 | 1.200 | 10.0 |" in text
+    assert text.count("| one site with all the data |") == 5
+    assert [curve.minutes[-1] for curve in plotted] == plotted_minutes
+
+
+def test_a_missing_python_is_named():
+    with pytest.raises(Refused, match="--python python0 does not run"):
+        site_settings.find_corpus("python0")
 
 
 def test_the_manual_has_the_rates_of_the_recipe():
@@ -70,8 +124,8 @@ def test_the_manual_has_the_rates_of_the_recipe():
 
 
 def test_data_parallelism_has_all_of_the_recipe_that_is_not_about_communication():
-    recipe = config_module.load(site_tuning.CONFIG).RECIPES[four_sites.RECIPE]
-    baseline = four_sites.list_settings(four_sites.LARGE)[four_sites.BASELINE]
+    recipe = config_module.load(site_tuning.CONFIG).RECIPES[link_rates.RECIPE]
+    baseline = site_settings.make_baseline_options({})
     of_the_exchange = {
         "period",
         "fragments",
@@ -88,17 +142,22 @@ def test_data_parallelism_has_all_of_the_recipe_that_is_not_about_communication(
     }  # The warm-up is tuned for each side.
 
 
-@pytest.mark.parametrize("module", [four_sites, link_rates, real_sites, recipe_trials])
+@pytest.mark.parametrize("module", [site_loss_gap, link_rates, real_sites, recipe_trials])
 def test_the_examples_in_the_docstrings_hold(module):
     assert doctest.testmod(module).failed == 0
 
 
 @pytest.mark.medium
 @pytest.mark.parametrize(
-    ("row", "flag"), [(four_sites.SIMULATED, "--sites"), (four_sites.COMPRESSED, "all_reduce")]
+    ("flag", "measured"),
+    [
+        ("--sites", lambda: site_settings.make_site_options(site_settings.FAST)),
+        ("all_reduce", lambda: site_loss_gap.list_settings()[site_loss_gap.COMPRESSED]),
+    ],
+    ids=["sites", "data parallelism"],
 )
 def test_the_guide_has_the_options_of_the_benchmark(
-    row, flag, tmp_path, monkeypatch, standard_promotion
+    flag, measured, tmp_path, monkeypatch, standard_promotion
 ):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "corpus.txt").write_text(str(list(range(5000))))
@@ -107,7 +166,12 @@ def test_the_guide_has_the_options_of_the_benchmark(
     words = re.sub(r"s3://|--workdir \S+", "", command).split()
     config = config_file.read(str(site_tuning.CONFIG), words)
 
-    measured = four_sites.list_settings(four_sites.LARGE)[row]
+    options = measured()
     for name in ("test_windows", "evaluate_every"):
-        del measured[name]
-    assert {name: config.keywords[name] for name in measured} == measured
+        del options[name]
+    assert {name: config.keywords[name] for name in options} == options
+
+
+def test_the_guide_has_the_options_for_the_lowest_loss():
+    guide = (four_sites.ROOT / "docs/sites/slow_links.md").read_text("utf-8")
+    assert f"`{format_flags(site_settings.CLOSE)}`" in guide

@@ -71,12 +71,12 @@ def test_the_traffic_and_the_round_are_the_measured_ones(sites):
 
 
 @pytest.mark.slow
-def test_four_sites_that_wait_train_for_the_measured_share():
-    seconds, share = re.search(r"real site took (\S+) s, .* trained for (\d+) %", PAGE).groups()
-    options = "--recipe one_bit --site 0 --sites 4 --workers 4 --folder shared --steps 5100"
-    options += " --layers 5 --width 128 --context 64"
+def test_four_sites_that_hide_their_exchange_train_for_the_measured_share():
+    seconds, share = re.search(r"four sites took (\S+) s, .* trained for (\d+) %", PAGE).groups()
+    options = "--recipe one_bit --site 0 --sites 4 --workers 4 --folder shared --steps 1980"
+    options += " --layers 5 --width 128 --context 64 --batch-size 24"
     plan = make_plan(LANGUAGE_MODEL, options, megabits=10 / 4, step_seconds=float(seconds))
-    assert 100 * plan.prediction.efficiency == pytest.approx(int(share), rel=0.2)
+    assert 100 * plan.prediction.efficiency == pytest.approx(int(share), rel=0.05)
     assert 1 < 8 * plan.message_bytes / plan.parameters < 1.1
     assert plan.snapshot_bytes == 4 * plan.parameters
 
