@@ -105,16 +105,19 @@ def _suggest_continuations(
     experiment = config.experiment
     names = {change.name for change in changes}
     is_site = experiment.joint is not None
+    force = _spell_resume(config, "force")
+    can_be_forced = decide(changes, Situation.FORCED) is not REJECT
     if stored.saved_step is None:
+        # A site that starts over would need all other sites to move to a new shared folder.
+        if is_site and can_be_forced and not names & OF_ARRAYS:
+            return [f"to start it with the change, write {force}"]
         return []
 
     fixes = []
     # Other hyperparameters fit the checkpoint, and so do master weights that it lacks.
     if HYPERPARAMETERS in names or "execution.master_weights" not in stored.fields:
         names.discard("initial_state")
-    can_be_forced = decide(changes, Situation.FORCED) is not REJECT
     if can_be_forced and not names & OF_ARRAYS:
-        force = _spell_resume(config, "force")
         if stored.saved_step >= experiment.steps:
             force += " and more steps"
         elif situation is Situation.FINISHED:

@@ -283,8 +283,10 @@ def test_a_stricter_site_does_not_resume_with_the_epsilon_of_the_file():
         train_config(read("--signing-key-file south --deadline-seconds 0"), Path("other"))
 
     advised = read("--signing-key-file south --epsilon 3 --total-epsilon 3")
+    with pytest.raises(jd.Refused, match="to start it with the change, write --resume force"):
+        train_config(advised, Path("run"))
     results = joint_jobs.together(
-        partial(train_config, advised, Path("run")),
+        partial(train_config, advised, Path("run"), resume="force"),
         partial(train_config, read("--signing-key-file north"), Path("partner")),
     )
     assert all(result.finished for result in results)
