@@ -109,7 +109,8 @@ AS_SITE = "--site 0 --sites 2 --initial-sites 1 --folder shared"
 
 def shrink(job):
     """The words that train a command's config for two steps, with the same features."""
-    words = re.sub(r" --(size|steps|test-windows|workers) \S+", "", " ".join(job[1:]))
+    removed = "size|steps|test-windows|workers|site|sites|folder"
+    words = re.sub(rf" --({removed}) \S+", "", " ".join(job[1:]))
     for name, most in SMALL.items():
         if value := find_option(words.split(), name):
             words = words.replace(f"{name} {value}", f"{name} {min(int(value), most)}")
@@ -118,6 +119,10 @@ def shrink(job):
         words += " --test-windows 2"
     if "language_model" in words and "diloco" in words:
         words += " --period 1"
+    if "one_bit" in words:
+        words += " --period 2 --delay 1"
+    if "--site" in job:
+        words += f" {AS_SITE}"
     return words
 
 

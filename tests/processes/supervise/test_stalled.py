@@ -10,6 +10,8 @@ import time
 import pytest
 import runs
 
+from jaxdist.run.loop import missing_batches
+
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 # The process that reads this is one of several: it does what the others do not.
 MINE = 'int(__import__("os").environ["JAX_PROCESS_ID"])'
@@ -58,7 +60,7 @@ def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_no_p
     # Its data is late: the others wait for it in their exchange.
     rows = row("stragglers", "process 1: ", "the others wait for it")
     assert rows["phase"] == "data"
-    assert rows["step"] == "9 of 40"
+    assert rows["step"] == f"{9 - missing_batches.RESERVED_CALLS} of 40"
     assert rows["processes"] == "2 of 2"
     assert rows["last checkpoint"].startswith("step 7, ")
     assert rows["restarts"] == "0"
@@ -81,7 +83,7 @@ def test_slow_data_and_a_slow_process_are_named_and_ctrl_c_saves_and_leaves_no_p
         os.kill(pids[1], signal.SIGCONT)
     os.write(keyboard, b"\x03")
     code, out, err = runs.ended(process)
-    assert code == 0, err
+    assert code == 75, err
     assert "saved step" in out
     assert [e["event"] for e in runs.events(folder)] == ["start", "stopping", "stopped"]
     assert not any(map(runs.alive, pids.values()))
@@ -105,13 +107,13 @@ def test_a_loader_that_dies_is_an_error_and_the_run_resumes(tmp_path):
 
 def test_a_process_that_holds_the_gil_is_found_and_shows_where(tmp_path):
     config, folder = runs.small(tmp_path), tmp_path / "run"
-    # Slow, so that what is saved behind the loop after step 7 is there before step 13.
+    # Slow, so that the checkpoint before the first evaluation is complete before step 13.
     process = runs.launch(config, folder, "--slow", "0.2", plan="hold:1@data=13")
     code, _, err = runs.ended(process)
     assert code == 0, err
     # What it last wrote may be half a second old; the stack is of now.
     assert "process 1 is frozen, last seen in phase " in err
-    assert "no sign of life for 15 s, see the stacks above; restart 1 from step 7" in err
+    assert "no sign of life for 15 s, see the stacks above; restart 1 from step 10" in err
     assert 'fault_injection.py", line' in err
     assert re.search(r"\[process 0\] step \d+: waiting for process 1, silent for ", err)
     assert runs.lines(folder)[-1]["step"] == 40

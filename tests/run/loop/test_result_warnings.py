@@ -22,8 +22,9 @@ pytestmark = [
 SLOW_EMA = "after 8 steps, the initial weights are still 43% of the EMA"
 
 
-def make_averaged(decay=0.9):
-    return make_experiment(algorithm=jd.averaged(jd.all_reduce(optax.sgd(0.1)), decay=decay))
+def make_averaged(decay=0.9, seed=0):
+    algorithm = jd.averaged(jd.all_reduce(optax.sgd(0.1)), decay=decay)
+    return make_experiment(algorithm=algorithm, seed=seed)
 
 
 def make_diloco(period=3, **fields):

@@ -161,7 +161,7 @@ def test_a_site_whose_last_steps_are_late_ends_the_training_by_a_round_without_s
         (1, 1.0),
         (2, 0.0),
     ]
-    np.testing.assert_array_equal(job(1, steps, quorum=1, round_seconds=600)(), left)
+    np.testing.assert_array_equal(job(1, steps, quorum=1, round_seconds=1e-6)(), left)
 
 
 @pytest.mark.essential

@@ -6,7 +6,6 @@ import sys
 import pytest
 import runs
 
-import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.errors import NotFinite, Refused
 from jaxdist.run.loop.outcome import Outcome
@@ -124,14 +123,11 @@ def test_seeds_of_different_code_are_not_averaged(tmp_path, capsys, standard_pro
     record = json.loads(file.read_text())
     del record["fingerprint"]
     file.write_text(json.dumps(record))
-    with pytest.warns(jd.ResultWarning, match="seed=0: .* module rule_of_a_study has changed"):
-        out = swept(2)
-    assert [line.split()[:2] for line in out.splitlines()[-6:-3]] == [
-        ["run", "runs"],
-        ["all", "seeds"],
-        ["seed=1", "1"],
-    ]
-    assert out.splitlines()[-2] == "module rule_of_a_study has changed between seed=0 and seed=1"
+    assert "module rule_of_a_study has changed: loss at step 2 was" in swept(2, code=2)
+    assert not (tmp_path / "runs/seed=1").exists()
+
+    other_seed = ["--seed", "1", "--workdir", str(tmp_path / "runs/seed=1")]
+    assert main.main(["train", str(study), *other_seed]) == 0
     assert main.main(["compare", str(tmp_path / "runs"), "--workdir", str(tmp_path)]) == 0
     assert "module rule_of_a_study has changed between" in capsys.readouterr().err
 
