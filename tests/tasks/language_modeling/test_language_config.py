@@ -275,3 +275,16 @@ def test_plain_signs_are_averaged_without_a_vote_or_a_residual():
     state, _ = trainer.steps(trainer.init(np.zeros((1, 8), np.float32)), gradients)
     messages = np.sign(gradients) * np.abs(gradients).mean(-1, keepdims=True, dtype=np.float64)
     np.testing.assert_allclose(trainer.readout(state), -messages.mean(1).sum(0), atol=1e-6)
+
+
+@pytest.mark.medium
+def test_plain_signs_do_not_keep_lowering_a_weight_without_a_gradient():
+    options = jd.options.DiLoCo(period=1, compress="plain_sign", outer_rate=1.0, outer_momentum=0.0)
+    algorithm = options.make_diloco(optax.sgd(1.0))
+    trainer = jd.execute(algorithm, lambda w, gradient: (w * gradient).sum(1).mean(), workers=2)
+    steps = 400
+    gradients = np.broadcast_to(np.float32([2, 0]), (steps, 2, 1, 2))  # The scale is 1.
+    state, _ = trainer.steps(trainer.init(np.zeros((1, 2), np.float32)), gradients)
+    ((used, unused),) = trainer.readout(state)
+    assert used == -steps
+    assert abs(unused) < 3 * steps**0.5  # Fair signs have at most this square root as deviation.
