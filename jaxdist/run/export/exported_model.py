@@ -167,7 +167,8 @@ class Model[ModelT = Any]:
             raise Refused(
                 "the task has no predict or no example, or predict depends on the number of examples; write "
                 "jd.tasks.Task(..., predict=lambda params, inputs: model.apply(params, inputs), "
-                "example=inputs[:1]), or use the parameters: jaxdist export RUN --to model.safetensors"
+                "example=inputs[:1]) and start the run again, which repeats no step, or use the "
+                "parameters: jaxdist export RUN --to model.safetensors"
             )
         return load_program(self.program)
 
