@@ -37,6 +37,11 @@ def describe_result(differences: Sequence[Difference]) -> str:
 def describe_midway_change(differences: Sequence[Difference], step: int) -> str:
     """The warning for a run that continues with a change of its result."""
     changed = describe_result(differences)
+    if not step:
+        return (
+            f"changed before the first checkpoint: {changed}. Any updates that this site has sent were "
+            "made without this change"
+        )
     return f"changed after step {step}: {changed}. The steps so far were taken without this change"
 
 
@@ -106,10 +111,9 @@ def _suggest_continuations(
     names = {change.name for change in changes}
     is_site = experiment.joint is not None
     force = _spell_resume(config, "force")
-    can_be_forced = decide(changes, Situation.FORCED) is not REJECT
     if stored.saved_step is None:
-        # A site that starts over would need all other sites to move to a new shared folder.
-        if is_site and can_be_forced and not names & OF_ARRAYS:
+        # A site that starts over moves all sites to a new shared folder, but its epsilon is its own.
+        if is_site and names == {"privacy.epsilon"}:
             return [f"to start it with the change, write {force}"]
         return []
 
@@ -117,6 +121,7 @@ def _suggest_continuations(
     # Other hyperparameters fit the checkpoint, and so do master weights that it lacks.
     if HYPERPARAMETERS in names or "execution.master_weights" not in stored.fields:
         names.discard("initial_state")
+    can_be_forced = decide(changes, Situation.FORCED) is not REJECT
     if can_be_forced and not names & OF_ARRAYS:
         if stored.saved_step >= experiment.steps:
             force += " and more steps"

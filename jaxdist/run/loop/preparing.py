@@ -273,7 +273,9 @@ def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
         for remark in remarks:
             warn_in_first_process(remark)
 
-    if run.first_step and any(x.changes_result for x in differences):
+    # The model of the sites keeps the updates of a site that has never saved.
+    has_earlier_steps = bool(run.first_step) or run.experiment.joint is not None
+    if has_earlier_steps and any(x.changes_result for x in differences):
         warn_in_first_process(messages.describe_midway_change(differences, run.first_step))
 
 

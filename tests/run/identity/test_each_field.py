@@ -12,6 +12,7 @@ import optax
 import pytest
 from jax.sharding import PartitionSpec
 from support.second_runs import (
+    X,
     collect_warnings,
     killed_at_first_save,
     make_experiment,
@@ -23,6 +24,7 @@ import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.dp_sgd import sampling
 from jaxdist.run.identity.field_classes import FIELD_CLASSES, TRANSLATED
+from jaxdist.run.record.run_folder import read_record
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -68,7 +70,6 @@ HARMLESS = {
     "execution.spread_examples": True,
     "execution.compiler_options": {"xla_embed_ir_in_executable": True},
     "execution.allow": "split_batch",
-    "execution.master_weights": False,
     "joint.folder": "moved",
     "joint.deadline_seconds": 0.2,
     "joint.min_sites": None,
@@ -90,6 +91,7 @@ NOTICED = {
     "stop": (jd.early_stopping("test/error", patience=1), "stop"),
     "plateau": (jd.Plateau(patience=1), "plateau was None"),
     "execution.compute_dtype": (jnp.bfloat16, "compute_dtype was None and is 'bfloat16'"),
+    "execution.master_weights": (False, "master_weights was True and is False"),
     "execution.clock": (jd.clock.speeds([1.0, 3.0]), "clock"),
     "execution.network": (jd.network.PRESETS["tpu_v4_ici"], "network was None"),
     "joint": (JOINT, "joint was False and is True"),
@@ -191,6 +193,23 @@ def test_a_harmless_change_gives_the_result_of_an_uninterrupted_run(name, train_
             model = jd.train(experiment, "run", verbose=False).model
         assert {*warnings} <= {*usual}
         np.testing.assert_allclose(model, expected, rtol=1e-5)
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+def test_a_site_that_has_sent_and_never_saved_records_a_forced_change(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with collect_warnings(), killed_at_first_save(has_saved=False):
+        jd.train(make_experiment(**BASES["joint"]), "run", verbose=False)
+    stream = jd.data.Stream(-X, jd.data.split.iid(64, 2, seed=0), batch_size=4, seed=0)
+    changed = make_experiment(**BASES["joint"], task=make_task()._replace(stream=stream))
+    with pytest.raises(jd.Refused, match="choose two new folders$"):
+        jd.train(changed, "run", verbose=False)
+
+    with collect_warnings():
+        jd.train(changed, "run", resume="force", verbose=False)
+    warnings = " ".join(read_record(Path("run"))["warnings"])
+    assert "changed before the first checkpoint: " in warnings
 
 
 @pytest.mark.slow

@@ -285,10 +285,11 @@ def test_a_stricter_site_does_not_resume_with_the_epsilon_of_the_file():
     advised = read("--signing-key-file south --epsilon 3 --total-epsilon 3")
     with pytest.raises(jd.Refused, match="to start it with the change, write --resume force"):
         train_config(advised, Path("run"))
-    results = joint_jobs.together(
-        partial(train_config, advised, Path("run"), resume="force"),
-        partial(train_config, read("--signing-key-file north"), Path("partner")),
-    )
+    with pytest.warns(jd.ResultWarning, match="before the first checkpoint: --epsilon was 1.0"):
+        results = joint_jobs.together(
+            partial(train_config, advised, Path("run"), resume="force"),
+            partial(train_config, read("--signing-key-file north"), Path("partner")),
+        )
     assert all(result.finished for result in results)
 
 
