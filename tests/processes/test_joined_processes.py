@@ -78,7 +78,7 @@ fsspec.implementations.local.LocalFileSystem.put_file = slow
 """
 
 
-@pytest.mark.parametrize("seconds", [9, 1000])
+@pytest.mark.parametrize("seconds", [12, 1000])
 def test_a_slow_upload_completes_and_a_stuck_one_is_aborted(tmp_path, monkeypatch, seconds):
     """Seven files, four at a time: longer than the stall timeout of whoever waits, 20 s and 10 s."""
     config, port, folder = tmp_path / "slow.py", runs.free_port(), tmp_path / "run"
@@ -87,7 +87,7 @@ def test_a_slow_upload_completes_and_a_stuck_one_is_aborted(tmp_path, monkeypatc
     together = [start(i, 2, port, *given, JAXDIST_STALL_TIMEOUT_SECONDS="20") for i in range(2)]
     outputs = finished(together)
     codes, errors = {process.returncode for process in together}, [err for _, err in outputs]
-    if seconds == 9:
+    if seconds == 12:
         assert codes == {0}, outputs
         took = map(int, re.findall(r"saving the checkpoint \((\d+) s\)", errors[0]))
         assert max(took) > 20, "it took longer than the stall timeout"
@@ -239,4 +239,4 @@ def test_nan_of_one_worker_ends_both_processes_at_its_step(tmp_path):
     for process, (_, err) in zip(together, finished(together), strict=True):
         assert process.returncode == 1, err
         assert "step 12: worker 2 has a value that is not finite in its loss" in err
-    assert checkpoint.steps(tmp_path / "run" / "checkpoints") == [7]
+    assert checkpoint.steps(tmp_path / "run" / "checkpoints") == [7, 10]

@@ -244,6 +244,8 @@ class TrainingLoop:
                 self._save()
                 self.context.watch.enter("evaluate", self.step)
                 start_time = time.monotonic()
+            if tracker.is_over():  # The run now waits for that checkpoint.
+                self.context.watch.enter("save", self.step)
         else:
             start_time = time.monotonic()
             tracker.evaluate(self.state, self.step, names)
