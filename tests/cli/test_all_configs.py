@@ -20,6 +20,7 @@ TWO_STEPS = {
     "generation": ["--steps", "2", "--model", "gan", "--batch-size", "2", "--workers", "2"],
     "gpt_finetune": ["--steps", "2", "--file", "novel.txt", "--model", "model"],
     "language_model": ["--steps", "2", "--period", "2"],
+    "medicine_private": ["--steps", "2", "--local-steps", "2"],
     "mnist_mlp": ["--epochs", "1"],
     "translation": ["--file=texts.tsv", "--languages=de", "--layers=1", "--width=32", "--steps=2"],
     "table": ["--file", "loans.csv", "--label", "defaulted", "--steps", "2"],

@@ -136,8 +136,8 @@ def test_two_sites_tune_lora_privately_and_export_the_statement(tmp_path):
         base, MODEL, small_llama.random_params(MODEL), small_llama.tokenizer()
     )
 
-    def make_experiment(job, **options):
-        file = small_llama.write_chats(tmp_path / f"{job}.jsonl", CHATS[job:])
+    def make_experiment(site, **options):
+        file = small_llama.write_chats(tmp_path / f"{site}.jsonl", CHATS[site:])
         return language_model.experiment(
             model=str(base),
             file=(str(file),),
@@ -145,7 +145,7 @@ def test_two_sites_tune_lora_privately_and_export_the_statement(tmp_path):
             context=64,
             period=2,
             folder=str(tmp_path / "shared"),
-            site=job,
+            site=site,
             **options,
         )
 
@@ -160,8 +160,8 @@ def test_two_sites_train_a_last_layer_privately(tmp_path):
     params = jax.jit(VIT.init)(jax.random.key(0), np.zeros((1, 8, 8, 3), np.float32))["params"]
     jd.models.save_pretrained(tmp_path / "base", VIT, params)
 
-    def make_experiment(job, **options):
-        folder = write_images(tmp_path / f"images{job}", 12 - job)
+    def make_experiment(site, **options):
+        folder = write_images(tmp_path / f"images{site}", 12 - site)
         return image_folder.experiment(
             folder=folder,
             pretrained=str(tmp_path / "base"),
@@ -170,7 +170,7 @@ def test_two_sites_train_a_last_layer_privately(tmp_path):
             algorithm="federated",
             local_steps=2,
             shared_folder=str(tmp_path / "shared"),
-            site=job,
+            site=site,
             **options,
         )
 

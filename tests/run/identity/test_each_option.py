@@ -32,6 +32,7 @@ BASES = {
         "period": 2,
         "steps": 4,
         "save_every": 2,
+        "seed": 1,  # With 0, one gradient is so near zero that Adam amplifies its rounding.
     },
 }
 # Values that cannot be derived from the type of an option.

@@ -220,10 +220,14 @@ def test_statistics_of_a_model_are_those_of_all_workers(tmp_path, standard_promo
 def test_workers_of_several_devices_keep_the_parameters_of_the_others(
     tmp_path, standard_promotion, compressor
 ):
+    # XLA rounds the random initial weights differently in each layout, so they are drawn once.
+    task = jd.tasks.digits(4, batch_size=8)
+    initial = jax.device_get(task.init(jax.random.key(0)))
+
     def trained(job, axes):
         made = jd.Experiment(
             algorithm=jd.diloco(optax.adam(1e-3), OUTER, period=5),
-            task=jd.tasks.digits(4, batch_size=8),
+            task=jd.tasks.digits(4, batch_size=8)._replace(init=lambda key: initial),
             steps=10,
             workers=4,
             writers=(),
