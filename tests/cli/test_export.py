@@ -131,7 +131,8 @@ def test_names_that_collide_are_rejected(tree):
 @pytest.mark.slow
 def test_the_program_takes_any_number_of_examples():
     task = jd.tasks.digits(4)
-    params = task.init(jax.random.key(0))
+    # With sixteenths as weights, no sum is rounded, in whichever order XLA adds.
+    params = jax.tree.map(lambda x: (16 * x).round() / 16, task.init(jax.random.key(0)))
     model = jax.export.deserialize(bytearray(export.program(task.predict, task.example, params)))
     assert model.platforms == ("cpu", "cuda", "tpu")
     for examples in (1, 7):

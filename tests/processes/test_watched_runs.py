@@ -3,7 +3,7 @@
 import pytest
 import runs
 
-from jaxdist import checkpoint
+from jaxdist import checkpoint, load_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -56,7 +56,9 @@ def test_two_processes_record_keep_and_stop_as_one_does(tmp_path):
     assert lines[-1]["step"] == 30
     assert [line["learning_rate"] for line in lines] == pytest.approx([0.05] * 30)
     assert [line["decay"] for line in lines] == pytest.approx([1 / n for n in range(1, 31)])
-    assert checkpoint.steps(tmp_path / "two" / "checkpoints") == [21, 30]
+    # The restart saves step 30 before its evaluation, when 20 is still the best.
+    assert checkpoint.steps(tmp_path / "two" / "checkpoints") == [20, 21, 30]
+    assert load_model(tmp_path / "two", step="best").step == 30
     assert checkpoint.steps(tmp_path / "one" / "checkpoints") == [21, 30]
     steps = [*map(int, (tmp_path / "one" / "steps_0.txt").read_text().split())]
     assert steps == list(range(1, 31))

@@ -70,6 +70,9 @@ def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name
     assert_same(then["model"], model_of("copy"))
     words = json.loads((run / "experiment.json").read_text("utf-8"))["arguments"]
     launch = LAUNCH if name == "elastic" else ()
+    if name == "bfloat16_weights":  # This is the upgrade step of the changelog.
+        as_before = "execution=jd.Execution(master_weights=False), writers="
+        config.write_text(config.read_text("utf-8").replace("writers=", as_before), "utf-8")
     shell(*launch, "train", config, *words, "--workdir", run, "--resume", "must")
     assert_same(then["lines"], lines(run))
     assert_same(then["end"], model_of(run))
