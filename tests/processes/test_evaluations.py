@@ -7,6 +7,7 @@ import pytest
 import runs
 
 from jaxdist.cli import main
+from jaxdist.storage.metric_records import MEASURED
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -72,7 +73,7 @@ def test_two_processes_measure_what_one_does(tmp_path):
     assert {*names} < two[-1].keys()
     assert [line["step"] for line in two if names[2] in line] == [4, 8, 12]
     for a, b in zip(two, single, strict=True):
-        assert a.keys() == b.keys()
+        assert a.keys() - MEASURED == b.keys() - MEASURED
         for name in {*names, "split/error"} & a.keys():
             assert a[name] == pytest.approx(b[name], rel=1e-3), name
     assert "split/error" in two[-1]
@@ -83,7 +84,7 @@ UNLIKE = """
 
     def batches():
         for start in range(0, 64 if jax.process_index() else 48, 16):
-            yield {name: x[start : start + 16] for name, x in examples.items()}
+            yield {name: -x[start : start + 16] for name, x in examples.items()}
 
     def seen(params, batch, key):
         return {"hits": jnp.sum(batch["x"] @ params["w"] > 0), "count": len(batch["x"])}

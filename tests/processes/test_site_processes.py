@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 import runs
 from stand_ins import object_stores
-from support import joint_jobs
 
 import jaxdist as jd
 from jaxdist.sites import sealing
@@ -104,10 +103,11 @@ def test_a_site_that_is_stopped_while_it_waits_takes_the_outer_step_when_it_is_r
         folder = folder or tmp_path / str(job)
         return runs.start("train", config, *options, "--site", str(job), "--workdir", str(folder))
 
+    def is_waiting():
+        return any((x["phase"], x["step"]) == ("outer", 10) for x in runs.statuses(tmp_path / "0"))
+
     waiting = start(0)
-    runs.until(
-        lambda: joint_jobs.has_message(tmp_path / "joint", 0, 1) or waiting.poll() is not None
-    )
+    runs.until(is_waiting, job=waiting)
     code, _, err = runs.ended(start(0, tmp_path / "other"))
     assert code == 2
     assert "site 0 of 2 cannot begin" in err
