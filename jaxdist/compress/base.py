@@ -1,5 +1,6 @@
 """The interface of a compressor: encodes an array as a payload, and decodes it."""
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -98,12 +99,26 @@ def require_floating(compressor: Compressor) -> Compressor:
     return compressor._replace(encode=encode)
 
 
+@dataclasses.dataclass(frozen=True)
+class FeedbackAwareEncoder:
+    """An `encode` that has another form where later messages correct its error; see `contractive`."""
+
+    plain: Callable[[jax.Array, jax.Array], PyTree]
+    with_feedback: Callable[[jax.Array, jax.Array], PyTree]
+
+    def __call__(self, key: jax.Array, x: jax.Array) -> PyTree:
+        """Encodes without feedback."""
+        return self.plain(key, x)
+
+
 def contractive(compressor: Compressor) -> Compressor:
-    """Scales an unbiased compressor down to make it contractive, as error feedback requires.
+    """The form of a compressor for error feedback, in which an unbiased one is scaled down to contract.
 
     With E|C(x) - x|^2 <= w |x|^2 and E C(x) = x, C / (1 + w) has the error w / (1 + w) |x|^2 < |x|^2.
     With C itself and w >= 1 a residual could grow without bound.
     """
+    if isinstance(compressor.encode, FeedbackAwareEncoder):
+        compressor = compressor._replace(encode=compressor.encode.with_feedback)
     if not compressor.unbiased:
         return compressor
 

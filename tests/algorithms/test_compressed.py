@@ -437,6 +437,25 @@ def test_compression_state_is_in_checkpoints(tmp_path, name):
     assert not all(map(np.array_equal, *map(jax.tree.leaves, ends[1:]), strict=True))
 
 
+WITHOUT_FEEDBACK = {
+    "all_reduce": lambda sgd: jd.all_reduce(sgd, compressor=C.sign()),
+    "diloco": lambda sgd: jd.diloco(sgd, sgd, period=1, compressor=C.sign()),
+}
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("method", WITHOUT_FEEDBACK)
+def test_signs_without_feedback_do_not_keep_lowering_unused_weights(method):
+    algorithm = WITHOUT_FEEDBACK[method](optax.sgd(1.0))
+    trainer = jd.execute(algorithm, lambda w, slope: (w * slope).sum(1).mean(), workers=2)
+    steps = 400
+    slopes = np.broadcast_to(np.float32([2, 0, 2, 0]), (steps, 2, 1, 4))  # Each scale is at most 1.
+    state, _ = trainer.steps(trainer.init(np.zeros((1, 4), np.float32)), slopes)
+    (weights,) = np.asarray(trainer.readout(state))
+    assert weights[::2].max() <= -steps / 2
+    assert np.abs(weights[1::2]).max() < 3 * steps**0.5
+
+
 @pytest.mark.parametrize(("options", "drift"), [({"sign_of_zero": "positive"}, -4), ({}, 0)])
 def test_zeros_and_tied_votes_cancel_out_by_default(options, drift):
     # Two workers with these gradients: both 0, a tie, both positive, both negative.

@@ -164,13 +164,27 @@ def test_bits_are_packed_without_loss():
             np.testing.assert_array_equal(bits.unpack(packed, bits=width, size=size), x)
 
 
+def test_the_sign_of_zero_is_fair_without_feedback_and_positive_with_it():
+    def decode_zero(compressor):
+        x = jnp.array([2.0, 0.0])
+        keys = jax.random.split(jax.random.key(0), DRAWS)
+        decoded = jax.vmap(lambda key: compressor.decode(compressor.encode(key, x), x))(keys)
+        np.testing.assert_array_equal(decoded[:, 0], 1)
+        return np.asarray(decoded[:, 1])
+
+    sign = jd.compress.sign()
+    assert set(decode_zero(sign)) == {-1, 1}
+    assert abs(decode_zero(sign).sum()) < 3 * DRAWS**0.5
+    assert set(decode_zero(jd.compress.error_feedback(sign).compressor)) == {1}
+    assert set(decode_zero(jd.compress.ef21(sign).compressor)) == {1}
+
+
 @pytest.mark.slow
 def test_compressors_match_worked_examples():
     x = jnp.array([3.0, -1.0, 0.0, -4.0, 0.5])
     np.testing.assert_array_equal(row(jd.compress.top_k(0.4), x), [3, 0, 0, -4, 0])
-    np.testing.assert_allclose(
-        row(jd.compress.sign(), x), 1.7 * np.array([1, -1, 1, -1, 1]), rtol=1e-6
-    )
+    sign = jd.compress.error_feedback(jd.compress.sign()).compressor
+    np.testing.assert_allclose(row(sign, x), 1.7 * np.array([1, -1, 1, -1, 1]), rtol=1e-6)
     np.testing.assert_array_equal(row(jd.compress.cast(jnp.bfloat16), x), x)
     np.testing.assert_array_equal(row(jd.compress.int8(1), x), x)  # a scale for every number
     for key in range(3):
