@@ -60,6 +60,10 @@ def read_first_records(experiment: Experiment, stored: StoredRun) -> list[Record
     records = list(itertools.islice(stream_metrics(stored.folder), count))
     if [record["step"] for record in records] != list(range(1, count + 1)):
         return []
+    if experiment.plateau is not None:
+        # A repetition does not evaluate, and so would miss a reduction of the rate.
+        evaluated_steps = [record["step"] for record in records if is_evaluated(record)]
+        records = records[: min(evaluated_steps, default=count)]
     return [{name: x[name] for name in COMPARED_METRICS if name in x} for x in records]
 
 

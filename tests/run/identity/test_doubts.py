@@ -61,6 +61,24 @@ def test_after_an_upgrade_the_same_script_is_measured_once_and_an_edited_one_is_
     assert not read_record(Path("run")).keys() & {"changes", "doubts", "warnings"}
 
 
+def test_a_run_whose_plateau_lowered_the_rate_early_survives_an_upgrade():
+    def with_plateau(function):
+        return with_error(
+            function,
+            algorithm=jd.all_reduce(optax.inject_hyperparams(optax.sgd)(0.1)),
+            evaluate_every=2,
+            keep=jd.checkpoint.Keep(best="test/error"),
+            plateau=jd.Plateau(patience=1, min_delta=100.0),
+        )
+
+    first = train(with_plateau(jnp.square))
+    assert first.last["learning_rate"] < 0.05
+    upgrade("jaxdist", "step")
+    with pytest.raises(jd.Refused, match="loss at step 1 was"):
+        train(with_plateau(jnp.abs))
+    assert train(with_plateau(jnp.square)).last == first.last
+
+
 @pytest.mark.slow
 def test_an_edit_of_the_outer_step_shows_after_the_first_round():
     def with_outer(**options):
