@@ -24,6 +24,20 @@ def find_hyperparameters(state: State) -> dict[str, Any]:
     return leaves
 
 
+def find_rates(state: State) -> dict[str, Any]:
+    """The injected learning rates by their paths: those of the workers, or else those that they share."""
+    leaves = find_hyperparameters(state)
+    rates = {path: x for path, x in leaves.items() if path.endswith("/learning_rate")}
+    inner_rates = {path: x for path, x in rates.items() if "inner" in path.split("/")}
+    return inner_rates or rates
+
+
+def scale_rates(state: State, factor: float) -> dict[str, float]:
+    """The values of `find_rates` times a factor, for `replace_hyperparameters`."""
+    leaves = find_rates(state)
+    return {path: factor * np.asarray(x.addressable_data(0)).item(0) for path, x in leaves.items()}
+
+
 def compute_initial_values(
     init: Callable[[Params], State], params: Params, state: State
 ) -> dict[str, float]:

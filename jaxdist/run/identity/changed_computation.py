@@ -155,6 +155,8 @@ def weigh_evidence(
 
 
 def _has_replaced_numbers(old: Fingerprint, new: Fingerprint) -> bool:
+    if "period" in old and "period" in new and old["period"] != new["period"]:
+        return True
     old_numbers = set(old.get("numbers", ()))
     new_numbers = set(new.get("numbers", ()))
     return bool(old_numbers - new_numbers and new_numbers - old_numbers)

@@ -8,14 +8,17 @@ from typing import Any
 
 import jax
 
+from jaxdist.algorithms.optax_tools.hyperparameters import replace_hyperparameters, scale_rates
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import NotFinite, Refused
+from jaxdist.execution.gradient_report import RATE
 from jaxdist.processes import coordinator
 from jaxdist.run.batch_loading import local_only
 from jaxdist.run.checks.task import Checked
 from jaxdist.run.evaluation.evaluate import evaluator_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.metrics import packed_metrics, worker_metrics
+from jaxdist.run.plateau import Plateau
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import find_last_evaluation_change
 from jaxdist.storage.metric_records import (
@@ -60,11 +63,7 @@ def read_first_records(experiment: Experiment, stored: StoredRun) -> list[Record
     records = list(itertools.islice(stream_metrics(stored.folder), count))
     if [record["step"] for record in records] != list(range(1, count + 1)):
         return []
-    if experiment.plateau is not None:
-        # A repetition does not evaluate, and so would miss a reduction of the rate.
-        evaluated_steps = [record["step"] for record in records if is_evaluated(record)]
-        records = records[: min(evaluated_steps, default=count)]
-    return [{name: x[name] for name in COMPARED_METRICS if name in x} for x in records]
+    return [{name: x[name] for name in (*COMPARED_METRICS, RATE) if name in x} for x in records]
 
 
 def compare_first_steps(
@@ -79,9 +78,10 @@ def compare_first_steps(
     # A loss that approaches zero keeps the rounding errors of its first steps.
     scales = {name: max(abs(x.get(name, 0)) for x in recorded) for name in COMPARED_METRICS}
     try:
-        for step, new in _take_steps(experiment, checked, len(recorded)):
+        for step, new in _take_steps(experiment, checked, recorded):
             heartbeat()
-            for name, old in recorded[step - 1].items():
+            record = recorded[step - 1]
+            for name, old in ((x, record[x]) for x in COMPARED_METRICS if x in record):
                 # A record repeats the last loss if the optimizer has skipped a step for its own.
                 if math.isfinite(new[name]) and abs(new[name] - old) > tolerance * scales[name]:
                     return f"{name} at step {step} was {old:.6g} and is {new[name]:.6g}"
@@ -91,16 +91,33 @@ def compare_first_steps(
 
 
 def _take_steps(
-    experiment: Experiment, checked: Checked, count: int
+    experiment: Experiment, checked: Checked, recorded: Sequence[Record]
 ) -> Iterator[tuple[int, Record]]:
     trainer = checked.trainer
     stream = experiment.task.stream
     state = trainer.init(checked.initial, share_frozen=True)
-    for step in range(count):
+    reductions = _find_reductions(experiment.plateau, recorded)
+    for step in range(len(recorded)):
+        if step in reductions:
+            state = replace_hyperparameters(state, scale_rates(state, reductions[step]))
         batch = stream.batch(step, **local_only(stream, trainer))
         state, metrics = trainer.step(state, trainer.put_batch(batch))
         for packed in packed_metrics.pack({step + 1: metrics}, trainer.mesh, capacity=1):
             yield from worker_metrics.step_records(packed, trainer, checked.trained)
+
+
+def _find_reductions(plateau: Plateau | None, recorded: Sequence[Record]) -> dict[int, float]:
+    """The factors by which a plateau has lowered the rate, by the step after which it did."""
+    if plateau is None:
+        return {}
+    rates = [record.get(RATE, 0.0) for record in recorded]
+    reductions = {}
+    for step, (rate, next_rate) in enumerate(itertools.pairwise(rates), start=1):
+        # The record may also show a schedule, which the repetition follows by itself.
+        lowered = max(plateau.factor * rate, plateau.min_scale * rates[0])
+        if next_rate < rate and math.isclose(next_rate, lowered, rel_tol=1e-4):
+            reductions[step] = next_rate / rate
+    return reductions
 
 
 def find_evaluated_checkpoint(stored: StoredRun) -> Record:

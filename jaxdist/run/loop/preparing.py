@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import jax
 
 from jaxdist.algorithms.features.partition import select_trained_arrays, with_frozen
-from jaxdist.algorithms.optax_tools.hyperparameters import replace_hyperparameters
+from jaxdist.algorithms.optax_tools.hyperparameters import find_rates, replace_hyperparameters
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution import frozen
@@ -56,7 +56,7 @@ from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.restore_or_init import InitialState, restore_or_init
 from jaxdist.run.loop.start_messages import log_start, warn_of_settings
 from jaxdist.run.loop.unused_steps import check_private_length, drop_outdated_warning
-from jaxdist.run.loop.watched_metric import check_plateau, find_rates, get_plateau_scale
+from jaxdist.run.loop.watched_metric import check_plateau, get_plateau_scale
 from jaxdist.run.metrics.profiling import check_folder
 from jaxdist.run.metrics.throughput import Meter, meter_of
 from jaxdist.run.record import disk_space, run_folder

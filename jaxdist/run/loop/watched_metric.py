@@ -10,8 +10,9 @@ import optax
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.optax_tools.hyperparameters import (
-    find_hyperparameters,
+    find_rates,
     replace_hyperparameters,
+    scale_rates,
 )
 from jaxdist.errors import Refused
 from jaxdist.processes import coordinator
@@ -131,10 +132,7 @@ class WatchedMetric:
             return state
 
         self._lowered_at = [*self._lowered_at, step]
-        leaves = find_rates(state)
-        rates = {
-            path: factor * np.asarray(x.addressable_data(0)).item(0) for path, x in leaves.items()
-        }
+        rates = scale_rates(state, factor)
         listed = ", ".join(dict.fromkeys(f"{rate:.3g}" for rate in rates.values()))
         self._log(f"step {step}: {self._name} has stalled, so the learning rate is now {listed}")
         return replace_hyperparameters(state, rates)
@@ -143,14 +141,6 @@ class WatchedMetric:
         """What a checkpoint stores."""
         stored = {"series": self._series, "state": self._plateau, LOWERED_AT: self._lowered_at}
         return {PLATEAU: stored} if self._plateau else {}
-
-
-def find_rates(state: State) -> dict[str, Any]:
-    """The injected learning rates by their paths: those of the workers, or else those that they share."""
-    leaves = find_hyperparameters(state)
-    rates = {path: x for path, x in leaves.items() if path.endswith("/learning_rate")}
-    inner_rates = {path: x for path, x in rates.items() if "inner" in path.split("/")}
-    return inner_rates or rates
 
 
 def check_plateau(experiment: Experiment, state: State) -> None:

@@ -79,6 +79,37 @@ def test_a_run_whose_plateau_lowered_the_rate_early_survives_an_upgrade():
     assert train(with_plateau(jnp.square)).last == first.last
 
 
+@pytest.mark.parametrize("min_scale", [0.0, 0.05])
+def test_an_upgrade_compares_the_steps_after_a_plateau_too(min_scale):
+    def with_outer(**options):
+        inner = optax.inject_hyperparams(optax.sgd)(0.1)
+        return make_experiment(
+            algorithm=jd.diloco(inner, optax.sgd(0.7, momentum=0.9, **options), period=2),
+            evaluate_every=2,
+            keep=jd.checkpoint.Keep(best="test/error"),
+            plateau=jd.Plateau(patience=1, min_delta=100.0, min_scale=min_scale),
+        )
+
+    first = train(with_outer())
+    assert first.last["learning_rate"] == pytest.approx(max(0.001, 0.1 * min_scale))
+    upgrade("jax")
+    with pytest.raises(jd.Refused, match="loss at step 3 was"):
+        train(with_outer(nesterov=True))
+    assert train(with_outer()).last == first.last
+
+
+def test_another_period_is_rejected_after_an_upgrade_although_no_repeated_step_shows_it():
+    def with_period(period):
+        return make_experiment(algorithm=jd.local_sgd(optax.sgd(0.1), period=period))
+
+    with killed_at_first_save():
+        train(with_period(100))
+    upgrade("jaxdist")
+    with pytest.raises(jd.Refused, match="the period was 100 and is 200"):
+        train(with_period(200))
+    assert train(with_period(100)).finished
+
+
 @pytest.mark.slow
 def test_an_edit_of_the_outer_step_shows_after_the_first_round():
     def with_outer(**options):
