@@ -164,6 +164,7 @@ def compare_with_run(
         checked,
         start.stored,
         is_seeded=not causes.unseeded and changed_data.UNSEEDED_STREAM not in differences,
+        is_same_source=_is_same_source(start),
         is_finished=situation is Situation.FINISHED,
         has_other_chip=changed_computation.has_other_chip(old, new),
         heartbeat=heartbeat,
@@ -236,10 +237,15 @@ def _find_situation(start: Start, is_finished: bool) -> Situation:
     return Situation.FINISHED
 
 
+def _is_same_source(start: Start) -> bool:
+    """Whether the source is known to be that of the run. A script's is not recorded."""
+    return bool(start.config.source) and not start.settings.edits
+
+
 def _is_same_code(start: Start) -> bool:
-    """Whether the code is known to be that of the run. A script's is not recorded."""
+    """Whether the source is the same, and so is the length, on which its schedules may depend."""
     has_other_length = any(x.kind is Kind.LENGTH for x in start.settings.differences)
-    return bool(start.config.source) and not start.settings.edits and not has_other_length
+    return _is_same_source(start) and not has_other_length
 
 
 def _weigh_parts(
@@ -264,9 +270,8 @@ def _weigh_parts(
 
 
 def _list_blind_spots(start: Start, *, old: Fingerprint, new: Fingerprint) -> list[Difference]:
-    is_same_code = bool(start.config.source) and not start.settings.edits
     spots = changed_computation.list_blind_spots(
-        old, new, start.settings.edits, is_same_code=is_same_code
+        old, new, start.settings.edits, is_same_code=_is_same_source(start)
     )
     return spots + changed_data.list_uncompared_data(start.config, start.stored, new)
 

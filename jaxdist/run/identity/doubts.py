@@ -34,6 +34,7 @@ def settle_doubts(
     stored: StoredRun,
     *,
     is_seeded: bool,
+    is_same_source: bool,
     is_finished: bool,
     has_other_chip: bool,
     heartbeat: Callable[[], None],
@@ -42,6 +43,7 @@ def settle_doubts(
 
     Args:
       is_seeded: whether the initial state and the batches are the same at every start.
+      is_same_source: whether the run is known to have had this source, so that no edit can be missed.
       is_finished: whether the run has no steps left.
       heartbeat: called after each step.
     """
@@ -65,7 +67,13 @@ def settle_doubts(
         mismatch = repetition.compare_first_steps(
             experiment, checked, records, tolerance=tolerance, heartbeat=heartbeat
         )
-        _add_measured(settled, of_steps, mismatch)
+        unseen = []
+        if not mismatch and not is_same_source:
+            unseen = [
+                x for x in of_steps if x.name == "step" and _has_long_round(experiment, stored)
+            ]
+        _add_measured(settled, [x for x in of_steps if x not in unseen], mismatch)
+        _add_unmeasured(settled, unseen, "a round is too long for jaxdist to repeat its outer step")
     else:
         reason = f"jaxdist cannot repeat the first steps, because {obstacle or 'their metrics are missing'}"
         _add_unmeasured(settled, [x for x in of_steps if x != OTHER_RELEASE], reason)
@@ -98,6 +106,13 @@ def _find_obstacle(experiment: Experiment, stored: StoredRun, *, is_seeded: bool
     if not is_seeded or getattr(experiment.task.stream, "not_resumable", ""):
         return "the initial parameters or the batches cannot be made again"
     return ""
+
+
+def _has_long_round(experiment: Experiment, stored: StoredRun) -> bool:
+    """Whether the run has taken an outer step that no repetition reaches, unless it is a site."""
+    period = experiment.algorithm.features.readout_period
+    is_long = repetition.LONGEST_ROUND_STEPS < period <= (stored.saved_step or 0)
+    return is_long and experiment.joint is None
 
 
 def _add_measured(settled: Settled, doubts: Sequence[Difference], mismatch: str) -> None:

@@ -98,6 +98,25 @@ def test_an_upgrade_compares_the_steps_after_a_plateau_too(min_scale):
     assert train(with_outer()).last == first.last
 
 
+def test_an_outer_step_that_no_repetition_reaches_needs_force_once_if_its_trace_differs():
+    def with_outer(**options):
+        outer = optax.sgd(0.7, momentum=0.9, **options)
+        algorithm = jd.diloco(optax.sgd(0.1), outer, period=60)
+        return make_experiment(algorithm=algorithm, steps=60, save_every=60, evaluate_every=60)
+
+    first = train(with_outer())
+    upgrade("jaxdist")
+    with pytest.raises(jd.Refused, match="a round is too long"):
+        train(with_outer(nesterov=True))
+    assert train(with_outer()).last == first.last
+
+    upgrade("jax", "step")
+    with pytest.raises(jd.Refused, match='too long.* the same experiment, write resume="force"'):
+        train(with_outer())
+    assert train(with_outer(), resume="force").last == first.last
+    assert train(with_outer()).last == first.last
+
+
 def test_another_period_is_rejected_after_an_upgrade_although_no_repeated_step_shows_it():
     def with_period(period):
         return make_experiment(algorithm=jd.local_sgd(optax.sgd(0.1), period=period))
