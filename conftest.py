@@ -42,6 +42,7 @@ from harness import (
     executed_lines,
     forking,
     form_turns,
+    gpu_session,
     mlir_contexts,
 )
 from hypothesis import settings
@@ -83,8 +84,10 @@ def pytest_addoption(parser):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart(session):
-    """Names a path that does not exist, for which pytest-xdist would only say that no tests ran."""
+    """Names a missing GPU, and a missing path, for which pytest-xdist would only say that no tests ran."""
     config = session.config
+    if gpu_session.is_requested(config):
+        gpu_session.require_gpu()
     for argument in config.args:
         path = config.invocation_params.dir / argument.partition("::")[0]
         if not path.exists() and not config.option.pyargs:
@@ -114,6 +117,8 @@ def pytest_unconfigure(config):
 def pytest_configure(config):
     """Sets the flags that make XLA compile faster; it reads them when it compiles its first program."""
     os.environ.setdefault("XLA_FLAGS", "--xla_cpu_parallel_codegen_split_count=1")
+    if gpu_session.is_requested(config):
+        gpu_session.configure(config)
     if hasattr(config, "workerinput") or not config.getoption("numprocesses", None):
         _inherit_no_ignored_signal()
     elif signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
@@ -174,8 +179,9 @@ def pytest_runtest_setup(item):
         file.write_text(f"{item.nodeid}\n")
         executed_lines.record_in(file)
     marks = {mark.name for mark in item.iter_markers()}
-    jax.config.update("jax_disable_most_optimizations", "optimized" not in marks)
-    os.environ["JAX_DISABLE_MOST_OPTIMIZATIONS"] = str(int("optimized" not in marks))
+    is_optimized = "optimized" in marks or gpu_session.is_requested(item.config)
+    jax.config.update("jax_disable_most_optimizations", not is_optimized)
+    os.environ["JAX_DISABLE_MOST_OPTIMIZATIONS"] = str(int(not is_optimized))
     fresh = "fresh_interpreter" in marks or item.config.option.no_fork or sys.platform != "linux"
     forks = "processes" in marks and marks & {"medium", "slow"} and not fresh
     subprocess.Popen = forking.Popen if forks else forking.USUAL
