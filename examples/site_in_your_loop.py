@@ -37,6 +37,9 @@ def train_step(model, optimizer, images, labels):
 
 def train(number: int, *, folder: str, steps: int) -> str:
     """The loop of one site."""
+    # Before JAX makes its first array, so that both sites can share a GPU.
+    joint = jd.Joint(folder, site=number, sites=2)
+
     digits = jd.data.digits.load()
     images = digits.train_images.reshape(-1, 64) / 16
     test_images = digits.test_images.reshape(-1, 64) / 16
@@ -48,7 +51,6 @@ def train(number: int, *, folder: str, steps: int) -> str:
     optimizer = nnx.Optimizer(model, optax.sgd(0.2), wrt=nnx.Param)
 
     diloco = jd.diloco(optax.identity(), optax.sgd(1.0, momentum=0.7), period=20)
-    joint = jd.Joint(folder, site=number, sites=2)
     site = jd.Site(joint, diloco, steps=steps, log=partial(print, file=sys.stderr))
     site.join(model, optimizer)  # NNX objects are updated in place.
     for step in site:

@@ -7,6 +7,7 @@ import pkgutil
 import sys
 from importlib import metadata, util
 
+from jaxdist.processes import gpu_memory
 from jaxdist.utils import terminal
 
 # The device files that JAX looks for (jax/_src/hardware_utils.py), and those of TPU VMs.
@@ -94,6 +95,9 @@ def choose_devices(*, use_accelerators: bool) -> bool:
     """Applies the option `--use-accelerators`; returns whether there are accelerators that stay unused."""
     if not use_accelerators:
         return _leave_accelerators_to_trainings()
+
+    if _any_exists(GPUS) and _find_gpu_process():
+        gpu_memory.allocate_on_demand()
 
     from jaxdist.processes import script
 

@@ -105,6 +105,19 @@ def test_an_evaluation_uses_a_gpu_unless_another_process_computes_on_it(host, ca
     assert f"because process {training.pid} uses a GPU" in capsys.readouterr().err
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_command_that_joins_a_training_on_its_gpu_reserves_no_memory(host, monkeypatch):
+    monkeypatch.setenv("XLA_PYTHON_CLIENT_PREALLOCATE", "")
+    (host / "nvidia-uvm").touch()
+    accelerators.choose_devices(use_accelerators=True)
+    assert os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] == ""
+
+    with (host / "nvidia-uvm").open() as device:
+        runs.STARTED.append(subprocess.Popen(["sleep", "60"], stdin=device))
+    accelerators.choose_devices(use_accelerators=True)
+    assert os.environ["XLA_PYTHON_CLIENT_PREALLOCATE"] == "false"
+
+
 @pytest.mark.slow
 @pytest.mark.essential
 @pytest.mark.processes

@@ -47,6 +47,12 @@ VARIABLES: dict[str, dict[str, str]] = {
         "process that sees a single GPU uses it, whatever its rank.",
         "JAX_LOCAL_DEVICE_IDS": "The GPUs that a process uses. It overrides the choice that jaxdist makes "
         "under SLURM and MPI.",
+        "XLA_PYTHON_CLIENT_PREALLOCATE XLA_PYTHON_CLIENT_ALLOCATOR XLA_CLIENT_MEM_FRACTION "
+        "XLA_PYTHON_CLIENT_MEM_FRACTION": "How JAX takes GPU memory. If none is set, jaxdist sets the first "
+        "to `false` for [sites with a local folder](../sites/two_sites.md#several-sites-on-one-gpu), and for "
+        "`--use-accelerators` on a host whose GPUs are in use.",
+        "JAX_DEFAULT_MATMUL_PRECISION": "`highest` computes float32 products [in full "
+        "precision](../training/models.md#float32-on-gpus-and-tpus) on accelerators.",
         "NPROC": "The number of XLA threads on the CPU. Unless it is set, jaxdist divides the cores among "
         "the processes of a host, with at least two threads per device if a process simulates several.",
         "JAX_COMPILATION_CACHE_DIR JAX_ENABLE_COMPILATION_CACHE": "A run keeps its compiled programs in its "
