@@ -21,7 +21,6 @@ from jaxdist.execution.sharding.device_order import make_default_mesh, make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.jaxprs.attention_kernels import kernels
 from jaxdist.models.attention import BLOCK, attend
-from jaxdist.models.cudnn_attention import MOST_DOCUMENTS
 from jaxdist.run.evaluation.eval_step import Measure
 from jaxdist.run.evaluation.evaluate import measures_of
 from jaxdist.run.evaluation.row_meshes import view_on
@@ -63,7 +62,7 @@ def attention() -> Comparison:
     mesh = make_mesh((jax.device_count(),), (worker.AXIS,))
     mapped = over_workers(error, (None,), 0, workers=workers, mesh=mesh)
     program = jax.jit(mapped, out_shardings=NamedSharding(mesh, PartitionSpec()))
-    counts = np.array([3, 2 * MOST_DOCUMENTS], np.int32)  # cuDNN gets offsets, and then a mask
+    counts = np.array([3, 24, length // 2], np.int32)  # cuDNN gets few slots, more, and a mask
     kernel = kernels(program.trace(counts[0]).jaxpr, jax.default_backend())
     return Comparison(float(np.max([program(count) for count in counts])), kernel)
 
@@ -174,7 +173,7 @@ def _loss_and_gradient(params: Any, tokens: jax.Array, model: Any) -> jax.Array:
 
 
 def _length() -> int:
-    return 4 * MOST_DOCUMENTS if jax.default_backend() == "cpu" else BLOCK
+    return 64 if jax.default_backend() == "cpu" else BLOCK
 
 
 def _tokens(count: int) -> np.ndarray:

@@ -22,7 +22,7 @@ from jaxdist.execution.sharding.state_sharding import parameter_axes
 from jaxdist.execution.sharding.worker_axes import NO_AXES, WorkerAxes
 from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.utils import error_texts
-from jaxdist.utils.any_mesh import under_any_mesh
+from jaxdist.utils.any_mesh import find_own_device, under_any_mesh
 
 Options = Mapping[str, Any]
 
@@ -106,7 +106,7 @@ def choose_options(execution: Execution, mesh: Mesh, axes: WorkerAxes = NO_AXES)
       Refused: the compiler does not know one of the user's options.
     """
     user_options = execution.compiler_options or {}
-    device = _find_own_device(mesh)
+    device = find_own_device(mesh)
 
     options = {}
     taken_names = {*user_options, *_read_flag_names()}
@@ -119,12 +119,6 @@ def choose_options(execution: Execution, mesh: Mesh, axes: WorkerAxes = NO_AXES)
             _check_is_accepted(name, value, device)
             options[name] = value
     return options
-
-
-def _find_own_device(mesh: Mesh) -> Any:
-    """A device of this process; any device if the mesh has only devices of others."""
-    own_devices = (x for x in mesh.devices.flat if x.process_index == jax.process_index())
-    return next(own_devices, mesh.devices.flat[0])
 
 
 def _read_flag_names() -> set[str]:

@@ -8,10 +8,13 @@ from jax.sharding import Mesh
 
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.spreading import SpreadExamples, should_spread
+from jaxdist.execution.sharding.worker_axis import count_slices
 from jaxdist.processes import threads
 from jaxdist.simulation.clock import Clock
 from jaxdist.simulation.network import Network
+from jaxdist.utils.any_mesh import find_own_device
 from jaxdist.utils.arguments import check_count, is_count
+from jaxdist.worker import memory
 from jaxdist.worker.shapes import ceil_div
 
 
@@ -67,6 +70,10 @@ class Execution(NamedTuple):
         not train as it is meant to ends with its name. An ordinary correct program needs none.
       master_weights: keep trained arrays that arrive in bfloat16 or float16 in float32, with their optimizer
         state, because 16 bits round small updates away. The loss and the readout get the original dtype.
+      memory_bytes: the memory of a worker on each of its devices. The tiles of logits, the workspace of
+        packed attention and the microbatches of DP-SGD are shares of it; it limits nothing else. None means
+        what JAX may use of a device, divided among its workers and rounded down to a power of two. A run
+        records that, and keeps it when it resumes on devices that have as much.
     """
 
     accumulate: int = 1
@@ -87,6 +94,7 @@ class Execution(NamedTuple):
     compiler_options: Mapping[str, Any] | None = None
     allow: str | Sequence[str] = ()
     master_weights: bool = True
+    memory_bytes: int | None = None
 
     def make_mesh(
         self,
@@ -120,3 +128,11 @@ class Execution(NamedTuple):
             spread_examples=is_spread,
             examples=microbatch_size,
         )
+
+    def choose_memory_bytes(self, mesh: Mesh, workers: int) -> int | None:
+        """`memory_bytes`, or else a worker's share of a device of this mesh; None for a CPU."""
+        if self.memory_bytes is not None:
+            return check_count("memory_bytes", self.memory_bytes)
+        # Reproducible workers take turns, and their sizes must not depend on the layout.
+        sharing = 1 if self.reproducible else workers // count_slices(mesh)
+        return memory.measure_share(find_own_device(mesh), sharing)

@@ -1,6 +1,5 @@
 """The gradient of DP-SGD: `jax_privacy` clips that of each example, and adds noise to their sum."""
 
-import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -21,13 +20,16 @@ from jaxdist.execution.sharding.worker_axes import WorkerAxes
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils import keys
 from jaxdist.utils.result_warnings import ignore_warnings
-from jaxdist.worker import layout
+from jaxdist.worker import layout, memory
 from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import ceil_div
 
 # The most examples, and bytes of their gradients, that a device has at once. A CPU keeps them in cache.
 CPU_LIMITS = (16, 2**22)
-ACCELERATOR_LIMITS = (1024, 2**30)
+ACCELERATOR_EXAMPLES = 1024
+GRADIENT_SHARE = (
+    4  # On an accelerator, the gradients take at most this fraction of a worker's memory.
+)
 
 NON_FINITE = "non_finite_gradients"  # The share of examples whose gradient is not finite.
 CLIPPED = "clipped_share"  # The metric with the share of clipped examples.
@@ -43,6 +45,7 @@ def private_gradient(
     *,
     norm: float,
     microbatch: int,
+    memory_bytes: int,
     platform: str,
     axes: WorkerAxes,
 ) -> tuple[tuple[jax.Array, dict[str, Any]], Params]:
@@ -52,11 +55,15 @@ def private_gradient(
       loss: `(weights, inputs, key) -> (loss, aux)`; it gets batches of one example.
       key: the public key of this worker and step.
       microbatch: the most examples whose gradients are computed at once.
+      memory_bytes: see `Execution`.
       platform: that of the devices.
     """
     layouts = axes.layouts if layout.axes() else ()
     constrain = partial(mirrors.constrain_like_params, layouts=layouts)
-    microbatch = _choose_microbatch_size(weights, microbatch, platform)
+    limits = (ACCELERATOR_EXAMPLES, memory_bytes // GRADIENT_SHARE)
+    microbatch = _choose_microbatch_size(
+        weights, microbatch, CPU_LIMITS if platform == "cpu" else limits
+    )
 
     batch = inputs.batch
     if not isinstance(batch, PoissonBatch):
@@ -111,9 +118,9 @@ def private_gradient(
     return (value, aux), grads
 
 
-def _choose_microbatch_size(weights: Weights, max_size: int, platform: str) -> int:
+def _choose_microbatch_size(weights: Weights, max_size: int, limits: tuple[int, int]) -> int:
     devices = layout.device_count()
-    examples_per_device, bytes_per_device = CPU_LIMITS if platform == "cpu" else ACCELERATOR_LIMITS
+    examples_per_device, bytes_per_device = limits
     trained_size = optax.tree.size(weights.trained)
     frozen_size = optax.tree.size(weights.frozen)
 
@@ -122,7 +129,7 @@ def _choose_microbatch_size(weights: Weights, max_size: int, platform: str) -> i
     budget_bytes = max(devices * bytes_per_device, frozen_size)
     gradient_bytes = 4 * trained_size
     capacity = min(budget_bytes // gradient_bytes, devices * examples_per_device)
-    size = 2 ** int(math.log2(max(capacity, 1)))
+    size = memory.round_down(capacity)
 
     # Each device gets an example, if its gradient is smaller than the device's share of the frozen weights.
     if devices * trained_size <= frozen_size:

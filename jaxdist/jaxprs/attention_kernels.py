@@ -12,7 +12,7 @@ from jaxdist.jaxprs.traversal import walk_equations
 KERNELS = {
     "splash": "the Splash kernel",
     "cudnn": "cuDNN's kernel",
-    "cudnn_packed": "cuDNN's kernel, with the packed layout (and a mask for rows of many documents)",
+    "cudnn_packed": "cuDNN's kernel, with the packed layout (and a mask for rows of too many documents)",
     "cudnn_masked": "cuDNN's kernel, with a mask between documents",
 }
 OBSTACLES = {

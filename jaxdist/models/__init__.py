@@ -8,6 +8,7 @@ if TYPE_CHECKING:
     from jaxdist.models import lora as lora
     from jaxdist.models.convnet import ConvNet as ConvNet
     from jaxdist.models.cross_entropy import tiled_cross_entropy as tiled_cross_entropy
+    from jaxdist.models.cross_entropy_sum import tiled_cross_entropy_sum as tiled_cross_entropy_sum
     from jaxdist.models.gpt import GPT as GPT
     from jaxdist.models.gpt import gpt_sharding as gpt_sharding
     from jaxdist.models.gru import GRU as GRU

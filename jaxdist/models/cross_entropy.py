@@ -17,9 +17,12 @@ from jax.custom_derivatives import SymbolicZero
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
 from jaxdist.models.cpu_attention import is_on_one_cpu
+from jaxdist.utils.arguments import check_count
+from jaxdist.worker import memory
 from jaxdist.worker.shapes import ceil_div
 
-TILE = 1 << 25  # logits on one device: 134 MB in float32
+# The memory of a worker for each logit of a tile. A logit and its derivative take 6 to 8 of these bytes.
+BYTES_PER_LOGIT = 128
 LANES = 128  # of a TPU; the words of a tile are a multiple of it
 # XLA on CPU does not block large matrix products for the cache. With 49,152 words, tiles of 512 words save
 # a quarter of the time of loss and gradient. Small vocabularies gain nothing.
@@ -36,7 +39,7 @@ class Tiling(NamedTuple):
 
 
 def tiled_cross_entropy(
-    states: jax.Array, embedding: jax.Array, labels: jax.Array, *, tile_size: int = TILE
+    states: jax.Array, embedding: jax.Array, labels: jax.Array, *, tile_size: int | None = None
 ) -> jax.Array:
     """The cross entropy of the logits `states @ embedding.T`, without holding them all in memory.
 
@@ -45,13 +48,15 @@ def tiled_cross_entropy(
     computed only once. With a mesh axis "fsdp", the devices send no more bytes than without tiles, except
     that they gather the embedding a second time. A worker on one CPU device computes a large vocabulary in
     small tiles that fit into the cache. If the embedding is frozen, as with LoRA, nothing is computed twice.
+    For a loss that is a weighted sum or mean of the tokens, `tiled_cross_entropy_sum` is faster.
 
     Args:
       states: the last hidden states, [batch, length, width]. The products are computed in their dtype, and
         the logits in float32 or wider.
       embedding: the output weights, [vocabulary, width].
       labels: the tokens to predict, integers [batch, length].
-      tile_size: the most logits that a device holds at a time. A tile has at least 128 words.
+      tile_size: the most logits that a device holds at a time. A tile has at least 128 words. None means a
+        size that follows the device's memory, see `memory_bytes` of `jd.Execution`.
 
     Returns:
       The loss of each token in nats, [batch, length].
@@ -65,11 +70,8 @@ def tiled_cross_entropy(
       >>> jnp.exp(losses).round().tolist()
       [[1000.0, 1000.0]]
     """
-    if states.ndim != 3 or (*labels.shape, *embedding.shape[1:]) != states.shape:
-        raise Refused(
-            f"states {states.shape}, embedding {embedding.shape} and labels {labels.shape}: expected [batch, "
-            "length, width], [vocabulary, width] and [batch, length]"
-        )
+    check_shapes(states, embedding, labels)
+    tile_size = choose_tile_size(tile_size)
     vocabulary = len(embedding)
     # Each device along "model" has its own words, and every tile takes some words from each.
     groups = decoder.devices_along("model", vocabulary)
@@ -84,6 +86,22 @@ def tiled_cross_entropy(
     count = -(-words // (min(largest_tile, CPU_TILE_WORDS) if for_cache else largest_tile))
     size = -(-words // (count * LANES)) * LANES
     return _losses(Tiling(groups, count, size, fits), states, embedding, labels.astype(jnp.int32))
+
+
+def check_shapes(states: jax.Array, embedding: jax.Array, labels: jax.Array) -> None:
+    """Rejects arguments of a cross entropy that do not fit together."""
+    if states.ndim != 3 or (*labels.shape, *embedding.shape[1:]) != states.shape:
+        raise Refused(
+            f"states {states.shape}, embedding {embedding.shape} and labels {labels.shape}: expected [batch, "
+            "length, width], [vocabulary, width] and [batch, length]"
+        )
+
+
+def choose_tile_size(tile_size: int | None) -> int:
+    """The user's number of logits in a tile, or else the one for the memory of this worker."""
+    if tile_size is None:
+        return memory.get_bytes() // BYTES_PER_LOGIT
+    return check_count("tile_size", tile_size)
 
 
 @partial(jax.custom_jvp, nondiff_argnums=(0,))

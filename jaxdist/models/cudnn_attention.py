@@ -18,10 +18,13 @@ from jaxdist.models.fold_vmap import fold_vmap
 from jaxdist.models.xla_attention import attend_by_xla
 from jaxdist.utils import compat
 from jaxdist.utils.gpu_generations import AMPERE, mesh_lacks_bfloat16, read_generation
+from jaxdist.worker import memory
 
 # XLA declares each document slot of the packed layout as a whole row, and for each row cuDNN's gradient has a
-# float32 buffer like the queries. So the slots of a row are limited, and so are the buffers of one call.
-MOST_DOCUMENTS, WORKSPACE_BYTES = 16, 1 << 30
+# float32 buffer like the queries. So a call takes few slots if its rows allow, and its buffers are limited.
+FEW_SLOTS = 16
+SHORTEST_DOCUMENT = 16  # A row has no more slots than documents of this length would need.
+WORKSPACE_SHARE, LEAST_WORKSPACE_BYTES = 32, 1 << 30
 
 _is_without_device = contextvars.ContextVar("is_without_device", default=False)
 
@@ -46,7 +49,8 @@ def kernel(*, causal: bool, packed: bool) -> Callable[..., jax.Array]:
     # JAX's vmap of this kernel fails with a mask of one head, and with the packed layout.
     if packed:
         # The softmax statistics of this layout do not belong to rows, so the gradient computes them again.
-        return fold_vmap(_recomputed(partial(_in_groups, causal=causal)))
+        attend = partial(_in_best_layout, causal=causal, workspace_bytes=_choose_workspace_bytes())
+        return fold_vmap(_recomputed(attend))
     return fold_vmap(_recomputed(partial(_masked, causal=causal), policy=_is_kernel))
 
 
@@ -72,10 +76,12 @@ def obstacle(*given: jax.Array) -> str:
 
 def can_pack(*given: jax.Array) -> bool:
     """Whether there are segments, and JAX offers the packed layout, which it does from Hopper (9.0) on."""
-    if len(given) < 4 or _slots(given[0]) < 2 or compat.cudnn_attention() is None:
+    if len(given) < 4 or compat.cudnn_attention() is None:
+        return False
+    if not list_slot_counts(given[0], _choose_workspace_bytes()):
         return False
     try:
-        _trace(_packed, *given)
+        _trace(partial(_packed, slots=2), *given)
     except NotImplementedError:
         return False
     return True
@@ -115,27 +121,43 @@ def masked(
 _masked = partial(masked, implementation="cudnn")
 
 
-def _in_groups(*given: jax.Array, causal: bool) -> jax.Array:
-    """Attends to as many rows at once as fit the workspace. Rows that cannot be packed get a mask."""
-    query = given[0]
-    slots, rows = _slots(query), len(query)
-    most = min(rows, WORKSPACE_BYTES // (slots * _slot_bytes(query)))
-    size = max(count for count in range(1, most + 1) if rows % count == 0)
-    layouts = [_recomputed(partial(layout, causal=causal)) for layout in (_packed, _masked)]
+def _in_best_layout(*given: jax.Array, causal: bool, workspace_bytes: int) -> jax.Array:
+    """Attends with the fewest slots that hold the documents of each row, or else with a mask."""
+    query, *_, segments = given
+    counts = list_slot_counts(query, workspace_bytes)
+    layouts = []
+    for slots in counts:
+        most_rows = workspace_bytes // (slots * _slot_bytes(query))
+        layouts.append(partial(_in_groups, partial(_packed, causal=causal, slots=slots), most_rows))
+    mask_bytes = query.dtype.itemsize * query.shape[1] ** 2
+    layouts.append(
+        partial(_in_groups, partial(_masked, causal=causal), workspace_bytes // mask_bytes)
+    )
 
-    def of_group(group: list[jax.Array]) -> jax.Array:
-        return lax.cond(_fits_slots(group[3], slots), *layouts, *group)
+    choice = sum((~_fits_slots(segments, slots)).astype(jnp.int32) for slots in counts)
+    return lax.switch(choice, [*map(_recomputed, layouts)], *given)
 
+
+def _in_groups(attend: Callable[..., jax.Array], most_rows: int, *given: jax.Array) -> jax.Array:
+    """Attends to equal groups of rows, one after the other."""
+    rows = len(given[0])
+    size = max(count for count in range(1, max(most_rows, 1) + 1)[:rows] if rows % count == 0)
     groups = [x.reshape(rows // size, size, *x.shape[1:]) for x in given]
-    return lax.collapse(lax.map(of_group, groups), 0, 2)
+    return lax.collapse(lax.map(lambda group: _recomputed(attend)(*group), groups), 0, 2)
 
 
 def _packed(
-    query: jax.Array, key: jax.Array, value: jax.Array, segments: jax.Array, *, causal: bool
+    query: jax.Array,
+    key: jax.Array,
+    value: jax.Array,
+    segments: jax.Array,
+    *,
+    causal: bool,
+    slots: int,
 ) -> jax.Array:
     cudnn = compat.cudnn_attention()
     _, length, _, size = query.shape
-    starts = _starts(segments, _slots(query))
+    starts = _starts(segments, slots)
     is_used = starts < length
     offsets = jnp.where(is_used, starts, -1)
     lengths = jnp.where(is_used[:, :-1], jnp.diff(starts), -1)
@@ -156,8 +178,20 @@ def _slot_bytes(query: jax.Array) -> int:
     return 4 * math.prod(query.shape[1:])
 
 
-def _slots(query: jax.Array) -> int:
-    return min(MOST_DOCUMENTS, WORKSPACE_BYTES // _slot_bytes(query))
+def _choose_workspace_bytes() -> int:
+    return max(memory.get_bytes() // WORKSPACE_SHARE, LEAST_WORKSPACE_BYTES)
+
+
+def list_slot_counts(query: Any, workspace_bytes: int) -> list[int]:
+    """The numbers of documents in a row for which the packed layout is compiled, the smallest first.
+
+    >>> list_slot_counts(jax.ShapeDtypeStruct((8, 2048, 14, 64), "bfloat16"), 1 << 30)
+    [16, 64, 128]
+    """
+    useful = max(query.shape[1] // SHORTEST_DOCUMENT, FEW_SLOTS)
+    most = min(useful, workspace_bytes // _slot_bytes(query))
+    counts = {min(count, most) for count in (FEW_SLOTS, 4 * FEW_SLOTS, most)}
+    return sorted(counts) if most > 1 else []
 
 
 def _starts(segments: jax.Array, slots: int) -> jax.Array:

@@ -192,7 +192,7 @@ class GPT(nn.Module):
     def features(
         self, tokens: jax.Array, segments: jax.Array | None = None
     ) -> tuple[jax.Array, jax.Array]:
-        """The last hidden states and the output weights, for `jd.models.tiled_cross_entropy`."""
+        """The last hidden states and the output weights, for `jd.models.tiled_cross_entropy_sum`."""
         self._check(tokens, segments)
         normal, width = nn.initializers.normal(0.02), self.width
         embedding = self.param("token_embedding", normal, (self.vocabulary, width))

@@ -134,7 +134,7 @@ class Llama(nn.Module):
     def features(
         self, tokens: jax.Array, segments: jax.Array | None = None
     ) -> tuple[jax.Array, jax.Array]:
-        """The last hidden states and the output weights, for `jd.models.tiled_cross_entropy`."""
+        """The last hidden states and the output weights, for `jd.models.tiled_cross_entropy_sum`."""
         check_sizes(self)
         decoder.check_tokens("Llama", tokens, segments, context=self.context)
         normal, shape = nn.initializers.normal(0.02), (self.vocabulary, self.width)

@@ -16,6 +16,7 @@ from jaxdist.plan import target_names
 from jaxdist.plan.chips import CHIPS, GPUS, Gpu
 from jaxdist.plan.target_names import Target
 from jaxdist.utils.gpu_generations import AMPERE
+from jaxdist.worker import memory
 
 __all__ = ["CHIPS", "GPUS", "devices"]
 
@@ -66,7 +67,7 @@ def devices(target: str) -> list[Any]:
             f"there is no target {target!r}; write one like {EXAMPLES}; GPUs are {', '.join(GPUS)}"
         )
     try:
-        return list(_topology(named).devices)
+        described = list(_topology(named).devices)
     # Plugins raise different errors if they are missing or reject a shape.
     except Exception as error:
         message = " ".join(str(error).split())[:200]
@@ -75,6 +76,9 @@ def devices(target: str) -> list[Any]:
             f"cannot compile for target {target!r}: {message}; install the compilers with "
             f"pip install 'jaxdist[aot]', or write a shape like {EXAMPLES}{planned}"
         ) from error
+    if named.kind in CHIPS:
+        memory.DESCRIBED_BYTES[described[0].device_kind] = int(CHIPS[named.kind].memory_bytes)
+    return described
 
 
 def _topology(target: Target) -> Any:

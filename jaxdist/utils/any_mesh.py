@@ -151,3 +151,9 @@ def explicit(mesh: Mesh) -> Mesh:
     """The same mesh with explicit axes."""
     kinds = (AxisType.Explicit,) * len(mesh.axis_names)
     return Mesh(mesh.devices, mesh.axis_names, axis_types=kinds)
+
+
+def find_own_device(mesh: Mesh) -> Any:
+    """A device of this process; any device if the mesh has only devices of others."""
+    own_devices = (x for x in mesh.devices.flat if x.process_index == jax.process_index())
+    return next(own_devices, mesh.devices.flat[0])

@@ -6,7 +6,7 @@ import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.models.cross_entropy import CPU_TILE_WORDS, TILE
+from jaxdist.models.cross_entropy import CPU_TILE_WORDS
 
 
 def whole_logits(states, embedding, labels):
@@ -16,7 +16,7 @@ def whole_logits(states, embedding, labels):
 @pytest.mark.medium
 @pytest.mark.parametrize(
     ("vocabulary", "tile_size", "products", "workers"),
-    [(17 * 512, TILE, 3, 1), (17 * 512 - 5, TILE, 3, 16), (17 * 512 - 5, 6 * 4096, 4, 1)],
+    [(17 * 512, None, 3, 1), (17 * 512 - 5, None, 3, 16), (17 * 512 - 5, 6 * 4096, 4, 1)],
 )
 def test_small_tiles_give_the_same_step_and_recompute_only_logits_that_do_not_fit(
     vocabulary, tile_size, products, workers

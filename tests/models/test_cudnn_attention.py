@@ -17,6 +17,7 @@ from jaxdist.execution.worker_map import over_workers
 from jaxdist.jaxprs.attention_kernels import kernels
 from jaxdist.models import cudnn_attention
 from jaxdist.models.attention import attend
+from jaxdist.worker import memory
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 
@@ -36,7 +37,7 @@ ARRAYS = [drawn(ROWS, LENGTH, heads, SIZE, seed=i) for i, heads in enumerate((HE
 COTANGENT = drawn(ROWS, LENGTH, HEADS, SIZE, seed=3)
 DOCUMENTS = np.cumsum(drawn(ROWS, LENGTH) > 0.7, axis=-1, dtype=np.int32)
 DOCUMENTS[0, 0] = 5
-DOCUMENTS[1, 1] = np.minimum(np.arange(LENGTH), cudnn_attention.MOST_DOCUMENTS - 1)
+DOCUMENTS[1, 1] = np.minimum(np.arange(LENGTH), cudnn_attention.FEW_SLOTS - 1)
 DOCUMENTS[2, 0] = np.arange(LENGTH) < LENGTH - 1  # the padding has the number 0
 
 
@@ -86,18 +87,52 @@ def test_the_packed_layout_has_the_values_and_gradients_of_xla(layout, causal):
     assert_like_float32(reached, partial(by_xla, causal=causal), ARRAYS, DOCUMENTS)
 
 
+@pytest.mark.medium
+def test_a_call_takes_the_fewest_slots_that_hold_its_documents_and_else_a_mask():
+    def name_layout(query, *_, causal, slots=0):
+        return jnp.full_like(query, slots)
+
+    length = 2048
+    arrays = [jnp.zeros((2, length, 1, 8), jnp.bfloat16)] * 3
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cudnn_attention, "_packed", name_layout)
+        patch.setattr(cudnn_attention, "_masked", name_layout)
+        kernel = jax.jit(cudnn_attention.kernel(causal=True, packed=True))
+
+        def choose(row):
+            return int(kernel(*arrays, np.int32([np.zeros(length), row])).max())
+
+        counts = 1, 16, 17, 64, 65, 128, 129
+        chosen = [choose(np.arange(length) * count // length) for count in counts]
+        assert chosen == [16, 16, 64, 64, 128, 128, 0]
+        assert choose(np.arange(length) // 700 % 2) == 0, "a segment in two pieces needs the mask"
+
+
+@pytest.mark.parametrize(("gibibytes", "slots"), [(4, [8]), (64, [16]), (128, [16, 32])])
+def test_the_slots_of_a_long_row_follow_the_memory(gibibytes, slots):
+    query = jax.ShapeDtypeStruct((1, 8192, 32, 128), jnp.bfloat16)
+    with memory.use_bytes(gibibytes << 30):
+        workspace_bytes = cudnn_attention._choose_workspace_bytes()
+    assert cudnn_attention.list_slot_counts(query, workspace_bytes) == slots
+
+
 @pytest.mark.slow
-def test_rows_are_packed_in_groups_and_get_a_mask_if_their_documents_do_not_fit():
-    slots, segments = cudnn_attention.MOST_DOCUMENTS, DOCUMENTS.copy()
-    segments[0, 1] = np.minimum(np.arange(LENGTH), slots)  # one document too many
-    segments[3, 0] = np.arange(LENGTH) // 7 % 2  # a segment in two pieces
+@pytest.mark.essential
+def test_each_layout_has_the_values_of_xla_in_groups_of_rows_that_fit_the_workspace():
+    more, too_many, in_pieces = (DOCUMENTS.copy() for _ in range(3))
+    more[0, 1] = np.minimum(np.arange(LENGTH), 17)
+    too_many[0, 1] = np.arange(LENGTH)
+    in_pieces[3, 0] = np.arange(LENGTH) // 7 % 2
     program = in_workers(by_jaxdist, LAYOUTS["one device"])
     with emulated_cudnn.running() as patch:
-        patch.setattr(cudnn_attention, "WORKSPACE_BYTES", 3 * slots * LENGTH * HEADS * SIZE * 4)
-        calls = calls_for_gpus(program, ARRAYS, COTANGENT, segments)
-        reached = program(ARRAYS, COTANGENT, segments)
-    assert {shape for _, shape in calls} == {"2x20x4x8"}  # three rows fit, but do not divide eight
-    assert_like_float32(reached, by_xla, ARRAYS, segments)
+        patch.setattr(cudnn_attention, "list_slot_counts", lambda *_: [16, 18])
+        workspace_bytes = 3 * 18 * LENGTH * HEADS * SIZE * 4
+        patch.setattr(cudnn_attention, "_choose_workspace_bytes", lambda: workspace_bytes)
+        calls = calls_for_gpus(program, ARRAYS, COTANGENT, DOCUMENTS)
+        for segments in (DOCUMENTS, more, too_many, in_pieces):
+            assert_like_float32(program(ARRAYS, COTANGENT, segments), by_xla, ARRAYS, segments)
+    packed = {shape for name, shape in calls if "Bias" not in name}
+    assert packed == {"2x20x4x8"}  # three rows fit, but do not divide eight
 
 
 @pytest.mark.medium

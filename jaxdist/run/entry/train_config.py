@@ -10,6 +10,7 @@ from jaxdist.processes.context import RunContext
 from jaxdist.processes.lifecycle import tracebacks
 from jaxdist.processes.lifecycle.watchdog import NO_WATCHDOG, Watch
 from jaxdist.run.config.config_file import Config, check_shareable
+from jaxdist.run.entry.recorded_memory import fill_in_memory
 from jaxdist.run.identity.messages import suggest_new_run
 from jaxdist.run.loop import input_pipeline, outcome, overwrite
 from jaxdist.run.loop.callback_hook import CallbackHook
@@ -75,6 +76,7 @@ def train_config(
             folder_lock.lock_folder(folder, log=log, now=watch.now)
         )
         context = RunContext(folder, log, watch, assert_lock_held)
+        config = fill_in_memory(config, folder, resume)
         joint = config.experiment.joint
         if joint is not None:
             paths.close_to_others(folder, own_names=FIRST_FILES)

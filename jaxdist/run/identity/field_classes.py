@@ -51,6 +51,7 @@ FIELD_CLASSES = {
     "execution.compiler_options": Kind.EXECUTION,
     "execution.allow": Kind.EXECUTION,
     "execution.master_weights": Kind.RESULT,
+    "execution.memory_bytes": Kind.EXECUTION,
     "joint": Kind.AGREEMENT,
     "joint.folder": Kind.EXECUTION,
     "joint.site": Kind.AGREEMENT,

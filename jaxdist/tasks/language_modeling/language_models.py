@@ -13,7 +13,8 @@ from flax.traverse_util import flatten_dict
 
 from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama, decoder, lora
-from jaxdist.models.cross_entropy import TILE, tiled_cross_entropy
+from jaxdist.models.cross_entropy import tiled_cross_entropy
+from jaxdist.models.cross_entropy_sum import tiled_cross_entropy_sum
 from jaxdist.models.planning import needs_weights
 from jaxdist.models.pretrained import peft
 from jaxdist.tasks.perplexity import evaluated
@@ -34,6 +35,7 @@ class LanguageModel(NamedTuple):
       logits: `logits(params, tokens, segments, key)` -> [batch, length, vocabulary]. The segments may be
         None, and so is the key outside of training.
       losses: `losses(params, tokens, segments, key, labels)` -> the cross entropy of each token.
+      loss_sum: like `losses`, with the weights of the tokens as a last argument -> their weighted sum.
       vocabulary: the number of logits of a token.
       separates: whether the model can keep documents from attending to each other.
     """
@@ -41,6 +43,7 @@ class LanguageModel(NamedTuple):
     init: Callable[[jax.Array], Params]
     logits: Callable[..., jax.Array]
     losses: Callable[..., jax.Array]
+    loss_sum: Callable[..., jax.Array]
     vocabulary: int
     separates: bool = True
 
@@ -116,16 +119,19 @@ def of_decoder(model: GPT | Llama, params: Params, *, context: int, adapter: Lor
 
     def losses(params: Params, tokens: Any, segments: Any, key: Any, labels: Any) -> jax.Array:
         states, embedding = apply(params, tokens, segments, method="features")
-        # An evaluation stores no gradient of the logits, so its tiles can be twice as large.
-        return tiled_cross_entropy(
-            states, embedding, labels, tile_size=TILE if key is not None else 2 * TILE
-        )
+        return tiled_cross_entropy(states, embedding, labels)
+
+    def loss_sum(
+        params: Params, tokens: Any, segments: Any, key: Any, labels: Any, weights: Any
+    ) -> jax.Array:
+        states, embedding = apply(params, tokens, segments, method="features")
+        return tiled_cross_entropy_sum(states, embedding, labels, weights)
 
     def logits(params: Params, tokens: Any, segments: Any, key: Any) -> jax.Array:
         return apply(params, tokens, segments)
 
     init = partial(_initial, model, params, context, adapter, lambda tokens: {})
-    return LanguageModel(init, logits, losses, model.vocabulary)
+    return LanguageModel(init, logits, losses, loss_sum, model.vocabulary)
 
 
 def of_any(
@@ -168,8 +174,14 @@ def of_any(
         wide = whole.astype(jnp.float64 if whole.dtype == jnp.float64 else jnp.float32)
         return optax.softmax_cross_entropy_with_integer_labels(wide, labels)
 
+    def loss_sum(*arguments: Any) -> jax.Array:
+        *inputs, weights = arguments
+        token_losses = losses(*inputs)
+        return (token_losses * jnp.asarray(weights, token_losses.dtype)).sum()
+
     vocabulary = _vocabulary(type(model).__name__, init, logits, context)
-    return LanguageModel(init, logits, losses, vocabulary, bool(taken & {*SEGMENTS, *MASKS}))
+    separates = bool(taken & {*SEGMENTS, *MASKS})
+    return LanguageModel(init, logits, losses, loss_sum, vocabulary, separates)
 
 
 def _apply(model: nn.Module, lora_rank: int) -> Callable[..., Any]:

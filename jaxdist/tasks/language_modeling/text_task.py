@@ -303,14 +303,23 @@ def _task(
         options = {"test": loaded.test, "tokenizer": tokenizer, "stops": stops}
         return {"text": continued(model, predict, params, key, **options)}
 
-    def losses(params: Any, batch: Any, key: jax.Array | None = None) -> jax.Array:
-        """The mean cross entropy of each row, in nats."""
+    def unpack(batch: Any) -> tuple[jax.Array, Any, jax.Array, Any]:
+        """The inputs, their segments, the labels and their weights."""
         tokens, segments = batch[unit].astype(jnp.int32), batch.get("segments")
         if loaded.separators and segments is None:
             begins = jnp.isin(tokens[:, :-1], np.array(loaded.separators, np.int32))
             segments = 1 + jnp.cumsum(begins, axis=1, dtype=jnp.int32)
-        of_each = network.losses(params, tokens[:, :-1], segments, key, tokens[:, 1:])
-        return (of_each * jnp.asarray(batch.get("weight", 1.0), of_each.dtype)).mean(-1)
+        return tokens[:, :-1], segments, tokens[:, 1:], batch.get("weight", 1.0)
+
+    def losses(params: Any, batch: Any) -> jax.Array:
+        """The mean cross entropy of each row, in nats."""
+        inputs, segments, labels, weights = unpack(batch)
+        token_losses = network.losses(params, inputs, segments, None, labels)
+        return (token_losses * jnp.asarray(weights, token_losses.dtype)).mean(-1)
+
+    def loss_fn(params: Any, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
+        inputs, segments, labels, weights = unpack(batch)
+        return network.loss_sum(params, inputs, segments, key, labels, weights) / labels.size, {}
 
     def bits(params: Any, batch: Any) -> dict[str, jax.Array]:
         return {"bits_per_byte": losses(params, batch) / np.log(2)}
@@ -338,7 +347,7 @@ def _task(
     has_whole_rows = isinstance(loaded.stream, RowStream | RecordStream | StreamedRowStream)
     return Task(
         init=network.init,
-        loss_fn=lambda params, batch, key: (losses(params, batch, key).mean(), {}),
+        loss_fn=loss_fn,
         stream=loaded.stream,
         evaluations=evaluations,
         evaluate_file=evaluate_file,

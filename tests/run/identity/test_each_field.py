@@ -70,6 +70,7 @@ HARMLESS = {
     "execution.spread_examples": True,
     "execution.compiler_options": {"xla_embed_ir_in_executable": True},
     "execution.allow": "split_batch",
+    "execution.memory_bytes": 1 << 33,
     "joint.folder": "moved",
     "joint.deadline_seconds": 0.2,
     "joint.min_sites": None,

@@ -1,0 +1,245 @@
+"""The summed cross entropy of a language model, whose gradients follow from each tile of tokens at once.
+
+Hsu et al., Liger Kernel: Efficient Triton Kernels for LLM Training, 2024. arXiv:2410.10989
+"""
+
+import math
+from functools import partial
+from typing import Any, NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+from jax import lax
+from jax.custom_derivatives import SymbolicZero
+from jax.sharding import PartitionSpec
+
+from jaxdist.errors import Refused
+from jaxdist.models import decoder
+from jaxdist.models.cpu_attention import is_on_one_cpu
+from jaxdist.models.cross_entropy import LANES, check_shapes, choose_tile_size, tiled_cross_entropy
+from jaxdist.worker import layout
+from jaxdist.worker.shapes import ceil_div, round_up
+
+# The largest derivative of a logit in float16, which would round most probabilities to zero without a scale.
+FLOAT16_SCALE = 2.0**14
+
+
+class TokenTiling(NamedTuple):
+    """How the tokens are divided. A derivative is traced later than its function, perhaps under another mesh.
+
+    Attributes:
+      tile_size: the most logits that a device holds at a time.
+      example_axes: the mesh axes that split the examples.
+      word_axes: the mesh axes that split the vocabulary.
+      groups: the number of devices along `example_axes`.
+      tiles: the number of tiles of each group.
+      tokens: the tokens of a tile.
+      is_for_cache: whether all logits fit on one CPU, which is faster with tiles of words in its cache.
+    """
+
+    tile_size: int
+    example_axes: tuple[str, ...]
+    word_axes: tuple[str, ...]
+    groups: int
+    tiles: int
+    tokens: int
+    is_for_cache: bool = False
+
+
+def tiled_cross_entropy_sum(
+    states: jax.Array,
+    embedding: jax.Array,
+    labels: jax.Array,
+    weights: jax.typing.ArrayLike = 1.0,
+    *,
+    tile_size: int | None = None,
+) -> jax.Array:
+    """`(weights * tiled_cross_entropy(states, embedding, labels)).sum()`, with a faster gradient.
+
+    A tile has all logits of some tokens, and their weights are known, so the forward pass can compute both
+    gradients before it drops the tile. That takes three matrix products, or two if the embedding is frozen.
+    With a mesh axis "fsdp", each device gathers the embedding once, and holds its whole gradient in float32
+    until the last tile.
+
+    Args:
+      states: the last hidden states, [batch, length, width]. The products are computed in their dtype, and
+        the logits in float32 or wider.
+      embedding: the output weights, [vocabulary, width].
+      labels: the tokens to predict, integers [batch, length]. A label outside the vocabulary, such as -100,
+        needs the weight 0, and otherwise makes the result NaN.
+      weights: a number, or one for each token, such as a mask.
+      tile_size: the most logits that a device holds at a time, and at least those of one token. None means
+        a size that follows the device's memory, see `memory_bytes` of `jd.Execution`.
+
+    Returns:
+      The weighted sum in nats. Divide it by `weights.sum()` for a masked mean.
+
+    Raises:
+      Refused: the shapes do not match.
+
+    Example:
+      >>> states, embedding = jnp.ones((1, 3, 4)), jnp.ones((1000, 4))
+      >>> labels = jnp.array([[3, 999, -100]])
+      >>> mask = labels >= 0
+      >>> total = tiled_cross_entropy_sum(states, embedding, labels, mask, tile_size=1000)
+      >>> round(float(jnp.exp(total / 2)))
+      1000
+    """
+    check_shapes(states, embedding, labels)
+    if np.shape(weights) not in ((), labels.shape):
+        raise Refused(
+            f"weights {np.shape(weights)}: expected a number, or the shape of the labels; write "
+            f"jnp.broadcast_to(weights, {labels.shape})"
+        )
+    wide = np.promote_types(states.dtype, np.float32)
+    weights = jnp.broadcast_to(jnp.asarray(weights).astype(wide), labels.shape)
+    labels = labels.astype(jnp.int32)
+    is_word = (labels >= 0) & (labels < len(embedding))
+    weights = jnp.where(is_word | (weights == 0), weights, jnp.nan)
+    labels = jnp.where(is_word, labels, 0)
+
+    tiling = _choose_tiling(labels.shape, len(embedding), choose_tile_size(tile_size))
+    return _sum_with_gradients(tiling, states, embedding, labels, weights)
+
+
+def _choose_tiling(shape: tuple[int, ...], vocabulary: int, tile_size: int) -> TokenTiling:
+    example_axes = decoder.find_example_axes(shape[0])
+    groups = math.prod(example_axes.values())
+    word_axes = []
+    words = vocabulary
+    for axis in dict.fromkeys(("model", *layout.parameter_only_axes())):
+        devices = decoder.devices_along(axis, words)
+        if devices > 1 and axis not in example_axes:
+            word_axes.append(axis)
+            words //= devices
+
+    group_tokens = ceil_div(shape[0], groups) * shape[1]
+    tiling = TokenTiling(tile_size, (*example_axes,), (*word_axes,), groups, 1, group_tokens)
+    most_tokens = max(tile_size // words, 1)
+    if group_tokens <= most_tokens:
+        return tiling._replace(is_for_cache=is_on_one_cpu())
+
+    multiple = LANES if most_tokens >= LANES else 1
+    tiles = ceil_div(group_tokens, most_tokens // multiple * multiple)
+    return tiling._replace(tiles=tiles, tokens=round_up(ceil_div(group_tokens, tiles), multiple))
+
+
+def _sum_losses(
+    tiling: TokenTiling,
+    states: jax.Array,
+    embedding: jax.Array,
+    labels: jax.Array,
+    weights: jax.Array,
+) -> jax.Array:
+    """The result alone. It keeps the examples apart, so that a trace shows it to be a sum over them."""
+    losses = tiled_cross_entropy(states, embedding, labels, tile_size=tiling.tile_size)
+    return (weights * losses).sum()
+
+
+_sum_with_gradients = jax.custom_jvp(_sum_losses, nondiff_argnums=(0,))
+
+
+@partial(_sum_with_gradients.defjvp, symbolic_zeros=True)
+def _differentiate(tiling: TokenTiling, primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
+    if tiling.is_for_cache:
+        return _differentiate_plainly(tiling, primals, tangents)
+
+    states, embedding, labels, weights = primals
+    states_tangent, embedding_tangent, _, weights_tangent = tangents
+    is_frozen = isinstance(embedding_tangent, SymbolicZero)
+    wide = weights.dtype
+
+    scale = jnp.ones((), wide)
+    if states.dtype == jnp.float16:
+        largest = lax.stop_gradient(jnp.abs(weights).max())
+        scale = jnp.where(largest > 0, largest, 1) / FLOAT16_SCALE
+
+    table = _constrain(embedding.astype(states.dtype), tiling, tiling.word_axes, None)
+
+    def add_tile(table_gradient: Any, tile: Any) -> tuple[Any, Any]:
+        tile_states = decoder.by_examples(tile[0])
+        losses, slopes = _compute_tile(tiling, table, tile_states, *tile[1:])
+        states_gradient = jnp.einsum("gtv,vd->gtd", slopes, table, preferred_element_type=wide)
+        if not is_frozen:
+            table_gradient += jnp.einsum(
+                "gtv,gtd->gvd", slopes, tile_states, preferred_element_type=wide
+            )
+            table_gradient = _constrain(table_gradient, tiling, *by_groups)
+        return table_gradient, (losses, states_gradient)
+
+    # Each group has a gradient of its own, so that the devices add them up once, and not for each tile.
+    by_groups = tiling.example_axes, tiling.word_axes, None
+    table_shape = (tiling.groups, *table.shape)
+    zeros = None if is_frozen else _make_zeros(table_shape, wide, like=primals)
+    tiles = [_split_tokens(x, tiling) for x in (states, labels, weights / scale)]
+    table_gradient, per_token = lax.scan(add_tile, zeros, tiles)
+    losses, states_gradient = (_join_tokens(x, tiling, labels.shape) for x in per_token)
+
+    tangent = jnp.zeros((), wide)
+    if not isinstance(states_tangent, SymbolicZero):
+        tangent += scale * (states_gradient * states_tangent.astype(wide)).sum()
+    if not is_frozen:
+        # In this order, the groups send their gradients in the dtype of the products.
+        copies = jnp.broadcast_to(embedding_tangent.astype(states.dtype), table_shape)
+        tangent += scale * (table_gradient * copies.astype(wide)).sum()
+    if not isinstance(weights_tangent, SymbolicZero):
+        tangent += (losses * weights_tangent).sum()
+    return (weights * losses).sum(), tangent
+
+
+def _differentiate_plainly(tiling: TokenTiling, primals: Any, tangents: Any) -> Any:
+    """JAX's own derivative of `_sum_losses`, by the arguments that have a tangent."""
+    moving = {i: x for i, x in enumerate(tangents) if not isinstance(x, SymbolicZero)}
+
+    def sum_losses(moved: dict[int, Any]) -> jax.Array:
+        return _sum_losses(tiling, *(dict(enumerate(primals)) | moved).values())
+
+    return jax.jvp(sum_losses, [{i: primals[i] for i in moving}], [moving])
+
+
+def _compute_tile(
+    tiling: TokenTiling, table: jax.Array, states: jax.Array, labels: jax.Array, weights: jax.Array
+) -> tuple[jax.Array, jax.Array]:
+    """The losses [groups, tokens], and the derivative of their weighted sum by the logits."""
+    logits = jnp.einsum("gtd,vd->gtv", states, table, preferred_element_type=weights.dtype)
+    logits = _constrain(logits, tiling, tiling.example_axes, None, tiling.word_axes)
+    is_label = jnp.arange(len(table), dtype=jnp.int32)[None, None] == labels[..., None]
+    shifted = logits - lax.stop_gradient(logits.max(-1, keepdims=True))
+    total = jnp.exp(shifted).sum(-1, keepdims=True)
+    losses = jnp.log(total[..., 0]) - jnp.where(is_label, shifted, 0).sum(-1)
+
+    # With a second exponential of another argument, XLA stores no float32 array of probabilities.
+    probabilities = jnp.exp(shifted - jnp.log(total))
+    slopes = weights[..., None] * jnp.where(is_label, probabilities - 1, probabilities)
+    return losses, slopes.astype(states.dtype)
+
+
+def _constrain(x: jax.Array, tiling: TokenTiling, *axes: tuple[str, ...] | None) -> jax.Array:
+    if not tiling.example_axes and not tiling.word_axes:
+        return x
+    return lax.with_sharding_constraint(x, PartitionSpec(*axes))
+
+
+def _make_zeros(shape: tuple[int, ...], dtype: Any, *, like: Any) -> jax.Array:
+    """Zeros that vary along the same axes of a `shard_map` as some arrays, as the carry of a scan must."""
+    return jnp.broadcast_to(sum(jnp.zeros_like(x, dtype, shape=()) for x in like), shape)
+
+
+def _split_tokens(x: jax.Array, tiling: TokenTiling) -> jax.Array:
+    """Turns [batch, length, ...] into [tiles, groups, tokens, ...], padded with zeros."""
+    rest = x.shape[2:]
+    no_padding = [(0, 0)] * len(rest)
+    x = jnp.pad(x, [(0, -len(x) % tiling.groups), (0, 0), *no_padding])
+    x = x.reshape(tiling.groups, -1, *rest)
+    x = jnp.pad(x, [(0, 0), (0, tiling.tiles * tiling.tokens - x.shape[1]), *no_padding])
+    return x.reshape(tiling.groups, tiling.tiles, tiling.tokens, *rest).swapaxes(0, 1)
+
+
+def _join_tokens(x: jax.Array, tiling: TokenTiling, shape: tuple[int, ...]) -> jax.Array:
+    """The inverse of `_split_tokens`, for labels of this shape."""
+    batch, length = shape
+    rest = x.shape[3:]
+    x = x.swapaxes(0, 1).reshape(tiling.groups, -1, *rest)
+    x = x[:, : ceil_div(batch, tiling.groups) * length]
+    return decoder.by_examples(x.reshape(-1, length, *rest)[:batch])
