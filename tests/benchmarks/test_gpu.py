@@ -1,64 +1,90 @@
-"""The section about GPUs: on a CPU it runs if asked to, and its hand-written steps equal those of jaxdist."""
+"""The benchmark of one GPU is rehearsed with a tiny model, and survives a job that fails."""
 
-import doctest
-from functools import partial
+import json
+import math
+import os
+from unittest import mock
 
-import jax
-import numpy as np
 import pytest
 
-import jaxdist as jd
-from benchmarks.speed import gpu
+from benchmarks.accelerators import gpu
+from benchmarks.programs.gpu_jobs import MODELS, Job
 from jaxdist.errors import Refused
-from jaxdist.models import GPT
-from jaxdist.testing.speed import baselines, workloads
-
-TINY = dict(layers=1, heads=1, width=8, context=4, vocabulary=8)
 
 
-def measured(methods):
-    text = gpu.measure(**TINY, methods=methods, mlp_batches=(), batch=1, rounds=1, platform="cpu")
-    return [line.split(" | ") for line in text.splitlines()[-len(methods) :]]
+@pytest.fixture(autouse=True)
+def own_environment():
+    with mock.patch.dict(os.environ):
+        yield
+
+
+def rehearse(capsys, *groups):
+    """The cells of the table, and the results of the jobs."""
+    table = gpu.measure(only=groups, tiny=True, parallel=2).splitlines()[2:]
+    progress = capsys.readouterr().err
+    assert all(line in progress for line in table), "each row is printed as soon as it is known"
+    assert "failed" not in str(table), progress
+    lines = [line for line in progress.splitlines() if "tokens_per_second" in line]
+    results = [json.loads(line[line.index("{") :]) for line in lines]
+    return [line.strip("| ").split(" | ") for line in table], results
+
+
+def assert_is_measured(cells, results, *, jobs):
+    assert len(results) == jobs
+    for _, rate, _, _, other_rate, ratio in cells:
+        expected = float(rate.replace(",", "")) / float(other_rate.replace(",", ""))
+        assert float(ratio) == pytest.approx(expected, rel=0.02, abs=0.01)
+    for loss in (x["first_loss"] for x in results if "first_loss" in x):
+        assert loss == pytest.approx(math.log(MODELS["tiny"].vocabulary), rel=0.02)
 
 
 @pytest.mark.slow
-def test_a_tiny_transformer_is_measured(standard_promotion):
-    name = next(iter(baselines.BASELINES))
-    (cells,) = measured((name,))
-    assert cells[0] == f"| `{name}`"
-    assert all(float(cell.replace(",", "")) > 0 for cell in cells[1:3])
-    assert cells[3:5] == ["unknown", "unknown"], "the peak rate of a CPU is not known"
+@pytest.mark.essential
+@pytest.mark.processes
+def test_the_jobs_of_jax_are_measured(capsys):
+    cells, results = rehearse(capsys, "jax", "chats", "run", "site", "private")
+    assert len(cells) == 7
+    assert_is_measured(cells, results, jobs=7)
+
+
+@pytest.mark.slow
+@pytest.mark.essential
+@pytest.mark.interop
+@pytest.mark.processes
+def test_lora_is_compared_with_peft(capsys):
+    pytest.importorskip("peft")
+    assert_is_measured(*rehearse(capsys, "lora"), jobs=2)
+
+
+@pytest.mark.processes
+def test_a_job_that_fails_among_others_is_repeated_alone(tmp_path, monkeypatch):
+    monkeypatch.setattr(gpu, "PROGRAMS", tmp_path)
+    (tmp_path / "gpu_by_broken.py").write_text("raise MemoryError")
+    (tmp_path / "gpu_by_late.py").write_text(
+        "import pathlib\n"
+        "mark = pathlib.Path(__file__).with_name('has_failed')\n"
+        "if not mark.exists():\n"
+        "    mark.touch()\n"
+        "    raise MemoryError\n"
+        "print('ready', flush=True)\n"
+        "input()\n"
+        "print('result {\"tokens_per_second\": 5}')\n"
+    )
+    broken, late = (Job(name, "step", "tiny", 1, 1) for name in ("broken", "late"))
+    results = dict(gpu.run_jobs([broken, late], 2))
+    assert results == {broken: None, late: {"tokens_per_second": 5}}
+    row = gpu.Row("", "job", late, "other", broken)
+    assert gpu.format_row(row, results) == "| job | 5 |  | other | failed |  |"
+
+
+def test_the_flops_of_a_token_are_six_for_each_weight_and_those_of_the_attention():
+    weights_without_norms = 1_235_814_400 - 33 * 2048  # Llama 3.2 1B
+    attention = 3 * 16 * 2 * 2 * 2048 * 2048 // 2
+    assert Job("", "step", "1B", 1, 2048).count_flops() == 6 * weights_without_norms + attention
 
 
 def test_without_a_gpu_it_is_rejected_with_a_suggested_fix():
-    with pytest.raises(Refused, match="only cpu devices.*--platform cpu"):
+    with pytest.raises(Refused, match="only cpu devices.*--tiny"):
         gpu.measure()
-    with pytest.raises(Refused, match="gosip"):
-        gpu.measure(methods=("gosip",), platform="cpu")
-
-
-@pytest.mark.medium
-def test_the_doctests_pass():
-    assert doctest.testmod(gpu).failed == 0
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", baselines.BASELINES)
-@pytest.mark.parametrize("workers", [2, 4])
-def test_baseline_steps_equal_those_of_jaxdist(name, workers, standard_promotion):
-    model = GPT(**TINY)
-    loss = partial(workloads.next_token_loss, model)
-    pair = baselines.BASELINES[name](loss, workers)
-    tokens = np.random.default_rng(0).integers(0, 8, (9, workers, 3, 5)).astype(np.int32)
-    params = jax.jit(model.init)(jax.random.key(0), tokens[0, 0, :, 1:])["params"]
-    trainer = jd.execute(pair.algorithm, lambda p, x, key: (loss(p, x), {}), workers=workers)
-    state, by_hand, step = trainer.init(params), pair.init(params), jax.jit(pair.step)
-    for batch in tokens:
-        state, _ = trainer.step(state, batch)
-        by_hand, _ = step(by_hand, batch)
-    reached = trainer.gradient_at(state)
-    jax.tree.map(
-        lambda x, y: np.testing.assert_allclose(x, np.broadcast_to(y, x.shape), atol=2e-5),
-        reached,
-        (by_hand.local or by_hand.shared).params,
-    )
+    with pytest.raises(Refused, match="--only has lroa.*lora"):
+        gpu.measure(only=("lroa",), tiny=True)
