@@ -54,6 +54,9 @@ def assert_same_device(folder):
     ],
 )
 def test_a_killed_run_resumes_to_the_same_bits(command, tmp_path):
+    if is_rehearsal() and "language_model" in command:
+        command += " --layers 1 --width 64 --context 16 --inner adamw"  # A CPU would need minutes.
+
     def start(name, *options, **more):
         if not is_rehearsal():
             more["XLA_FLAGS"] = "--xla_gpu_deterministic_ops=true"
