@@ -18,10 +18,12 @@ from functools import partial
 from pathlib import Path
 
 HERE = Path(__file__).parent
+STOPPED_CODE = 75  # The exit code of a command that has saved its run before the last step.
 LOANS = "--file loans.csv --label defaulted --by branch --learning-rate 1 --local-steps 4"
 NOVEL = "--file novel.txt --model gpt --lora 2 --context 16 --method all_reduce"
 # By the release whose `algorithms/features.py` has them.
 FEATURES = {
+    "c5a4b9f": "global_batches lora_on_chats",
     "385db9b": "bfloat16_weights zero_outer_momentum",
     "ad8c5b3": "float16 spread_examples declared_metrics best_with_plateau",
     "4d48961": "tuple_keys injected_rate",
@@ -114,6 +116,9 @@ def keep(*runs):
     made_again = shutil.ignore_patterns("compiled", "events", "lock", "run.png")
     for run in runs:
         shutil.copytree(run, Path("stored", run), ignore=made_again)
+        # A site notes the absolute paths of its shared folder and its key, which would be of this machine.
+        for file in Path("stored", run).rglob("joint_*.txt"):
+            file.write_text(os.path.relpath(file.read_text("utf-8")), "utf-8")
 
 
 def killed_runs():
@@ -164,7 +169,7 @@ def stopped_runs():
                 wait_for(manifest_file(name, STOP))
                 job.terminate()
         else:
-            in_child(stop, partial(shell, *words, name))
+            in_child(stop, partial(shell, *words, name, code=STOPPED_CODE))
         in_child(partial(shell, *words, f"whole_{name}"))
         results[name] = compare(name)
     keep(*results)
@@ -200,6 +205,18 @@ def private_run():
     return {"private": {"stopped_model": stopped_model, "epsilon": lines("private")[-1]["epsilon"]}}
 
 
+def private_run_without_ledger():
+    """Stops a run of DP-SGD that counts only in its checkpoints; returns its model and what it spends."""
+    from stored_runs import model_of, read_spent, shell
+
+    name = "private_without_ledger"
+    words = ("train", "configs/c5a4b9f/features.py", "--feature", name, "--workdir")
+    in_child(partial(stop_after, 3), partial(shell, *words, name, code=STOPPED_CODE))
+    keep(name)
+    in_child(partial(shell, *words, f"whole_{name}"))
+    return {name: {"stopped_model": result(model_of, name), "spent": read_spent(f"whole_{name}")}}
+
+
 def stopped_loops():
     """Stops two loops of `jd.Site`; returns their weights when nobody stops them."""
     from stored_runs import LOOP_STOP, train_loops
@@ -223,9 +240,8 @@ def make(release):
     # Copies, for a run records where its config is.
     shutil.copytree(HERE.parent / "configs", "configs")
     stored_runs.unpack_data(Path())
-    write(
-        folder / "expected.json", killed_runs() | stopped_runs() | private_run() | stopped_loops()
-    )
+    results = killed_runs() | stopped_runs() | stopped_loops()
+    write(folder / "expected.json", results | private_run() | private_run_without_ledger())
     with tarfile.open(folder / "runs.tar.xz", "w:xz", preset=9) as archive:
         for run in sorted(Path("stored").iterdir()):
             archive.add(run, run.name)

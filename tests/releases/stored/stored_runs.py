@@ -7,14 +7,15 @@ runs.tar.xz     the folders of runs; earlier releases have an archive for each. 
                 and `sweep` has four runs. Those of `STOPPED` in `make_stored.py` were asked to stop, as were
                 the jobs of `MEETINGS`; `exported` is the model of a table. The sites of `in_flight` were
                 killed after they had sent a message and before they applied it. `private` is a stopped run
-                of DP-SGD with its `data.ledger`, and `own_loop` holds two stopped loops of `jd.Site`.
+                of DP-SGD with its `data.ledger`, and `private_without_ledger` one that counts only in its
+                checkpoints. `own_loop` holds two stopped loops of `jd.Site`.
                 The sites of `hospitals` have tables with a column of texts and with repeated rows
 model.*         exports of the run `complete`
 expected.json   metrics and parameters of the same runs of that release when nobody ends them
 leaves.json     the format of the checkpoints, and path, shape and dtype of every leaf in the state of every
                 method
 
-`data.tar.xz` has the tables, texts, pictures and sounds that some of them learn.
+`data.tar.xz` has the tables, texts, chats, pictures and sounds that some of them learn.
 """
 
 import contextlib
@@ -60,7 +61,7 @@ MEETINGS = {
     ),
     "hospitals": (
         "385db9b/table.py",
-        {"label": "ill", "sites": 2, "workers": 1, "steps": 40, "local_steps": 4},
+        dict(label="ill", categories=("ward", "ill"), sites=2, workers=1, steps=40, local_steps=4),
         ("hospital_0", "hospital_1"),
     ),
 }
@@ -91,19 +92,27 @@ def unpack_data(folder):
         archive.extractall(folder, filter="data")
 
 
-def shell(*words):
-    """Runs a command, which must succeed, in this process; returns its output."""
+def shell(*words, code=0):
+    """Runs a command, which must end with this exit code, in this process; returns its output."""
     command = next(x for x in entry_points(group="console_scripts") if x.name == "jaxdist").load()
     printed = io.StringIO()
     with contextlib.redirect_stdout(printed):
-        code = command([*map(str, words)])
-    assert code == 0, f"jaxdist {' '.join(map(str, words))} ended with {code}: {printed.getvalue()}"
+        end = command([*map(str, words)])
+    assert end == code, (
+        f"jaxdist {' '.join(map(str, words))} ended with {end}: {printed.getvalue()}"
+    )
     return printed.getvalue()
 
 
 def lines(run):
     """The metrics of a run, without those of the machine."""
     return [{k: v for k, v in x.items() if k not in MEASURED} for x in read_metrics(Path(run))]
+
+
+def read_spent(run):
+    """What a private run has spent, and by which steps."""
+    statement = json.loads(Path(run, "privacy.json").read_text("utf-8"))
+    return {name: statement[name] for name in ("epsilon", "delta", "steps", "mechanisms")}
 
 
 def params_of(run, config, step):
@@ -132,16 +141,16 @@ def script(run, config, **keywords):
     return jd.train(runpy.run_path(str(config))["experiment"](**keywords), run).step
 
 
-def meet(folder, prefix=""):
+def meet(folder, prefix="", **other_options):
     """Trains or resumes the jobs that meet in one of the folders of `MEETINGS`."""
     config, options, runs = MEETINGS[folder]
 
     def train(site, run):
-        own_options = {"site": site}
+        own_options = {**options, **other_options, "site": site}
         if folder == "hospitals":
             own_options["file"] = (f"visits_{site}.csv",)
         file = HERE.parent / "configs" / config
-        return script(f"{prefix}{run}", file, folder=folder, **options, **own_options)
+        return script(f"{prefix}{run}", file, folder=folder, **own_options)
 
     together(*(partial(train, site, run) for site, run in enumerate(runs)))
 

@@ -16,6 +16,7 @@ from stored_runs import (
     lines,
     meet,
     model_of,
+    read_spent,
     script,
     shell,
     train_loops,
@@ -34,6 +35,7 @@ STOPPED = [
     for name, then in expected(release).items()
     if "model" in then and name not in JOBS
 ]
+STOPPED_IN_CI = [x for x in STOPPED if x[1] in ("parts", "global_batches", "lora_on_chats")]
 JOINT = sorted({(x, JOBS[name]) for x in RELEASES for name in expected(x) if name in JOBS})
 # Every release once, the sites with a message in flight of one, and those with tables of one.
 JOINT_IN_CI = {(release, "sites") for release, _ in JOINT}
@@ -54,9 +56,7 @@ def _as_users_have_it(tmp_path, monkeypatch, standard_promotion):
     jax.config.update("jax_numpy_rank_promotion", before)
 
 
-@pytest.mark.parametrize(
-    ("release", "name"), sample(STOPPED, [x for x in STOPPED if x[1] == "parts"])
-)
+@pytest.mark.parametrize(("release", "name"), sample(STOPPED, STOPPED_IN_CI))
 @pytest.mark.medium
 def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name, tmp_path):
     run, config = unpack(release, name, tmp_path)
@@ -70,7 +70,7 @@ def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name
     assert_same(then["model"], model_of("copy"))
     words = json.loads((run / "experiment.json").read_text("utf-8"))["arguments"]
     launch = LAUNCH if name == "elastic" else ()
-    if name == "bfloat16_weights":  # This is the upgrade step of the changelog.
+    if (release, name) == ("385db9b", "bfloat16_weights"):  # The changelog has this upgrade step.
         as_before = "execution=jd.Execution(master_weights=False), writers="
         config.write_text(config.read_text("utf-8").replace("writers=", as_before), "utf-8")
     shell(*launch, "train", config, *words, "--workdir", run, "--resume", "must")
@@ -95,7 +95,10 @@ def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tm
     unpack(release, folder, tmp_path)
     for name, run in jobs.items():
         assert_same(expected(release)[name]["model"], model_of(run))
-    meet(folder)
+    if (release, folder) == ("385db9b", "hospitals"):  # They began without declaring their texts.
+        meet(folder, categories=())
+    else:
+        meet(folder)
     for name, run in jobs.items():
         then = expected(release)[name]
         # Without the line of an outer step at which a job was stopped: it is taken after the start.
@@ -128,3 +131,20 @@ def test_a_ledger_still_counts_and_its_run_spends_the_rest(release, tmp_path):
 
     assert script(run, config, feature="private") == 16
     assert_same(then["epsilon"], lines(run)[-1]["epsilon"])
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(
+    "release", [x for x in RELEASES if "private_without_ledger" in expected(x)]
+)
+def test_a_private_run_without_a_ledger_resumes_and_spends_only_the_rest(release, tmp_path):
+    name = "private_without_ledger"
+    run, config = unpack(release, name, tmp_path)
+    then = expected(release)[name]
+    begun = lines(run)
+    assert_same(then["stopped_model"], model_of(run))
+    assert 0 < read_spent(run)["epsilon"] < then["spent"]["epsilon"]
+
+    shell("train", config, "--feature", name, "--workdir", run, "--resume", "must")
+    assert lines(run)[: len(begun)] == begun  # A repeated step would have other noise.
+    assert_same(then["spent"], read_spent(run))
