@@ -138,6 +138,44 @@ def in_ragged_groups(params, batch):
     return jnp.square(outputs[jnp.argsort(order)]).sum(-1).mean(where=batch["mask"].ravel() > 0)
 
 
+def route(apply_experts):
+    """A loss whose experts get the tokens in their order, and the size of each one's group."""
+
+    def loss_fn(params, batch):
+        experts = (predict(params, batch)[..., 0] > 0).ravel().astype(int)
+        order = jnp.argsort(experts)
+        states = embed(params, batch).reshape(-1, N)[order]
+        matrices = jnp.stack([*params.values()])
+        outputs = apply_experts(states, matrices, jnp.bincount(experts, length=2))
+        squares = jnp.square(outputs[jnp.argsort(order)]).sum(-1)
+        return squares.mean(where=batch["mask"].ravel() > 0)
+
+    return loss_fn
+
+
+def by_row_masks(states, matrices, sizes):
+    rows = jnp.arange(len(states))[:, None]
+    ends = jnp.cumsum(sizes)
+    masks = [(rows >= ends[i] - sizes[i]) & (rows < ends[i]) for i in range(2)]
+    return jnp.where(masks[0], states @ matrices[0], 0) + masks[1] * (states @ matrices[1])
+
+
+def by_repeated_weights(states, matrices, sizes):
+    experts = jnp.repeat(jnp.arange(2), sizes, total_repeat_length=len(states))
+    return jnp.einsum("td,tde->te", states, matrices[experts])
+
+
+def by_searched_offsets(states, matrices, sizes):
+    experts = jnp.searchsorted(jnp.cumsum(sizes), jnp.arange(len(states)), side="right")
+    return jnp.einsum("td,te,edf->tf", states, jax.nn.one_hot(experts, 2), matrices)
+
+
+def first_rows(params, batch):
+    """The examples are not reordered, so this count is that of the whole batch."""
+    is_counted = jnp.arange(len(batch["reward"])) < (batch["reward"] > 0).sum()
+    return (errors(params, batch) * is_counted[:, None]).mean()
+
+
 def stratified(params, batch):
     times = (0.3 + jnp.arange(len(batch["mask"]))) / len(batch["mask"])
     return (errors(params, batch) * times[:, None]).mean()
@@ -182,6 +220,10 @@ OTHERS = {
     "learned weight": lambda p, b: jnp.exp(-p["head"][0, 0]) * masked(p, b) + p["head"][0, 0],
     "sorted by expert": sorted_by_expert,
     "dropless experts": in_ragged_groups,
+    "experts with masks of rows": route(by_row_masks),
+    "experts with repeated weights": route(by_repeated_weights),
+    "experts with searched offsets": route(by_searched_offsets),
+    "as many rows as a count": first_rows,
     "stratified times": stratified,
     "mean of classes": by_class,
     "loop by index": by_index,

@@ -78,7 +78,8 @@ def find_false_claims(
     if any(get_primitive_name(x) == "io_callback" for x in walk_equations(program)):
         return None
 
-    feedback = outline.events.select(Feedback, outline.active | outline.events.statistics)
+    events = outline.events
+    feedback = events.select(Feedback, (outline.active | events.statistics) & ~events.offsets)
     taps = [x.whole for x in feedback.values()]
     shapes = [get_tapped_shape(program, tap) for tap in taps]
     count = len(program.in_avals)

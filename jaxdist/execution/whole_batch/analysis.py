@@ -51,6 +51,10 @@ from jaxdist.jaxprs.traversal import list_nested_jaxprs
 LAYERS = ("dot_general", "conv_general_dilated", "ragged_dot", *KERNELS)
 
 
+def _is_count(edge: Edge) -> bool:
+    return edge.value.kind is not Kind.SHARED and jnp.issubdtype(edge.dtype, jnp.integer)
+
+
 class Analysis:
     """Visits the trace of a whole batch, and records its events.
 
@@ -171,7 +175,7 @@ class Analysis:
             # Integers that meet reordered examples are sizes or offsets within the part, as those of experts.
             events = combine(Kind.EXAMPLES, [x.value for x in step.edges if x is not edge]).events
             if jnp.issubdtype(edge.dtype, jnp.integer) and self.events.select(Doubt, events):
-                return Value(Kind.EXAMPLES, reads_weights=value.reads_weights)
+                return Value(Kind.EXAMPLES, is_position=True, reads_weights=value.reads_weights)
             return self._feed(edge, step.scope)
 
         # A constant that depends on the size of the batch may be an index or a position within the part.
@@ -272,10 +276,13 @@ class Analysis:
         operands = [self._meet_examples(edge, step) for edge in edges if edge is not start]
         if name.startswith(LAYERS):
             self._mark_statistics(edges, operands)
+        self._mark_offsets(operands)
 
         doubt = self._find_doubt(step, is_reduction=kind is not None)
         terms = combine(Kind.EXAMPLES, [*operands, Value(is_constant=True, events=doubt)])
         terms = terms._replace(is_constant=False)
+        if not step.has_examples and any(map(_is_count, edges)):
+            terms = terms._replace(is_position=True)
         if kind is None:
             return terms
         value = self._accumulate(kind, terms, start, step)
@@ -299,7 +306,14 @@ class Analysis:
             return self.events.add(Doubt(step.place))
         if all(is_row_wise(step.equation, i, x.shapes, step.results[0]) for i, x in with_rows):
             return 0
-        return self.events.add(Doubt(step.place))
+        return self.events.add(Doubt(step.place, sorts=step.name == "sort"))
+
+    def _mark_offsets(self, operands: Sequence[Value]) -> None:
+        """A part sorts only its own examples, so the positions among them need its own counts."""
+        positions = combine(Kind.EXAMPLES, [x for x in operands if x.is_position]).events
+        others = combine(Kind.EXAMPLES, [x for x in operands if not x.is_position]).events
+        if positions and any(x.sorts for x in self.events.select(Doubt, others).values()):
+            self.events.offsets |= sum(self.events.select(Feedback, positions))
 
     def _mark_statistics(self, edges: Sequence[Edge], operands: Sequence[Value]) -> None:
         """What the weights have computed from all examples is a batch statistic if a layer follows."""

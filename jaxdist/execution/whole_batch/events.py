@@ -51,12 +51,14 @@ class Doubt(NamedTuple):
       has_pairs: whether its result has a number for each pair of examples.
       is_certain: whether it ranks the examples, which needs no measurement.
       is_unsolved: whether it needs a value of the whole batch that it cannot be given.
+      sorts: whether it sorts the examples by integers, such as their experts.
     """
 
     whole: Tap
     has_pairs: bool = False
     is_certain: bool = False
     is_unsolved: bool = False
+    sorts: bool = False
 
 
 Event = Total | Feedback | Doubt
@@ -71,13 +73,20 @@ class Events:
     """The events of a loss. A set of them is an integer with one bit for each.
 
     Attributes:
-      statistics: the feedback of batch normalizations, which stays within each part.
+      statistics: the feedback of batch normalizations.
+      offsets: the feedback from which positions among sorted examples follow.
     """
 
     def __init__(self) -> None:
         self.statistics = 0
+        self.offsets = 0
         self._bits: dict[Hashable, int] = {}
         self._events: dict[int, Event] = {}
+
+    @property
+    def within_parts(self) -> int:
+        """The feedback in whose place each part uses its own value."""
+        return self.statistics | self.offsets
 
     def make_bit(self, key: Hashable) -> int:
         """The bit of anything, which is the same when the body of a loop is visited again."""
@@ -99,12 +108,12 @@ class Events:
         return {bit: x for bit, x in self._iterate(bits) if isinstance(x, kind)}
 
     def follow(self, bits: int) -> int:
-        """A set with all events on which its events depend, but not beyond batch statistics."""
+        """A set with all events on which its events depend, but not beyond what stays within the parts."""
         found = 0
         while bits:
             found |= bits
             sources = 0
-            for _, event in self._iterate(bits & ~self.statistics):
+            for _, event in self._iterate(bits & ~self.within_parts):
                 if not isinstance(event, Doubt):
                     sources |= event.source.events
             bits = sources & ~found

@@ -85,7 +85,7 @@ class Outline(NamedTuple):
     @property
     def feedback(self) -> dict[int, Feedback]:
         """The feedback that the parts get, by its bit."""
-        return self.events.select(Feedback, self.active & ~self.events.statistics)
+        return self.events.select(Feedback, self.active & ~self.events.within_parts)
 
 
 def list_results(trace: LossTrace, batch: Any) -> list[Result]:
@@ -144,7 +144,7 @@ def outline_loss(
     for i, (edge, (role, _)) in enumerate(zip(edges, results, strict=True)):
         is_own = i in skipped or role is Role.DECLARED or edge.shapes.grows
         if role is Role.WEIGHTED:  # Its weight is right, unless the feedback has changed it.
-            bits = events.follow(edge.value.events) & active & ~events.statistics
+            bits = events.follow(edge.value.events) & active & ~events.within_parts
             is_own = not events.select(Feedback, bits)
         if is_own or (role is not Role.LOSS and edge.value.reductions & of_statistics):
             of_others |= events.follow(edge.value.events) if i in skipped else 0
@@ -156,13 +156,13 @@ def outline_loss(
         doubts = events.select(Doubt, bits).values()
         is_unknown = value.kind is Kind.EXAMPLES or any(x.is_unsolved for x in doubts)
         all_doubts[i] = [*doubts]
-        if is_unknown or (not may_feed and events.select(Feedback, bits & ~events.statistics)):
+        if is_unknown or (not may_feed and events.select(Feedback, bits & ~events.within_parts)):
             claims[edge.whole] = Claim(edge.whole, value._replace(kind=Kind.EXAMPLES), i)
             may_feed = may_feed and role is not Role.LOSS
             continue
 
         active |= bits
-        if events.select(Feedback, bits & ~events.statistics):
+        if events.select(Feedback, bits & ~events.within_parts):
             with_feedback.append(i)
         if role is Role.LOSS:
             of_loss = bits

@@ -87,7 +87,7 @@ class Plan:
         self.passes = passes or []
         self.is_circular = passes is None
 
-        trained = events.select(Feedback, outline.of_loss & ~events.statistics).values()
+        trained = events.select(Feedback, outline.of_loss & ~events.within_parts).values()
         self.adjoint_passes = sum(
             any(x.source.is_trained and x.source.events & sum(each.totals) for x in trained)
             for each in self.passes

@@ -52,6 +52,7 @@ class Value(NamedTuple):
       is_zero: whether it is a constant zero, which fits any ratio.
       is_constant: whether it depends on no input.
       may_number: whether it is a constant that numbers something, perhaps the examples.
+      is_position: whether its rows follow from counts alone, as a mask does from the sizes of groups.
       reads_weights: whether it depends on trained or frozen weights.
       is_trained: whether it has a derivative with respect to the trained weights.
       is_affine: whether it is affine in the totals that have such a derivative.
@@ -66,6 +67,7 @@ class Value(NamedTuple):
     is_zero: bool = False
     is_constant: bool = False
     may_number: bool = False
+    is_position: bool = False
     reads_weights: bool = False
     is_trained: bool = False
     is_affine: bool = True
@@ -86,12 +88,14 @@ def combine(kind: Kind, operands: Sequence[Value], *, ratio: float | None = None
     for operand in operands:
         events |= operand.events
         reductions |= operand.reductions
+    with_rows = [x.is_position for x in operands if x.kind is Kind.EXAMPLES]
     return Value(
         kind=kind,
         ratio=ratio,
         degree=_find_largest_degree(operands),
         is_constant=all(x.is_constant for x in operands),
         may_number=kind is Kind.SHARED and any(x.may_number for x in operands),
+        is_position=kind is Kind.EXAMPLES and any(with_rows) and all(with_rows),
         reads_weights=any(x.reads_weights for x in operands),
         is_trained=any(x.is_trained for x in operands),
         is_affine=kind is not Kind.WHOLE or all(x.is_affine for x in operands),
