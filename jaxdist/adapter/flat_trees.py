@@ -58,14 +58,10 @@ def unflatten_if_flat(tree: PyTree) -> PyTree:
     return tree.unflatten() if isinstance(tree, FlatTree) else tree
 
 
-def is_nnx_type(node_type: type) -> bool:
-    """Whether this is the type of an NNX module or variable."""
-    nnx = sys.modules["flax.nnx"]
-    return issubclass(node_type, (nnx.Variable, nnx.Pytree))
-
-
 def _has_nnx_node(treedef: Any) -> bool:
     node_data = treedef.node_data()
     if node_data is None:
         return False
-    return is_nnx_type(node_data[0]) or any(map(_has_nnx_node, treedef.children()))
+    nnx = sys.modules["flax.nnx"]
+    is_nnx = issubclass(node_data[0], (nnx.Variable, nnx.Pytree))
+    return is_nnx or any(map(_has_nnx_node, treedef.children()))

@@ -35,7 +35,7 @@ class StepDispatcher:
         self._spec = spec
         self._mesh = mesh
         self._is_on_cpu = mesh.devices.flat[0].platform == "cpu"
-        self._stepper = flat_state.FlatStepper()
+        self._has_nnx_objects = False
         self._newest_field_ids: list[int] = []
         self._losses_in_flight: list[jax.Array] = []
 
@@ -53,9 +53,8 @@ class StepDispatcher:
 
     def flatten(self, state: State) -> State:
         """Checks a state, and returns the form in which it goes quickly into any program."""
-        is_newest = self.is_newest(state)
-        flat = self._stepper.flatten(state) if isinstance(state, State) else state
-        if not is_newest:
+        flat = flat_state.flatten(state) if isinstance(state, State) else state
+        if not self.is_newest(state):
             checks.check_state(flat)
         return flat
 
@@ -87,15 +86,20 @@ class StepDispatcher:
                     leading=leading,
                 )
 
-        def call_program(state: State, batch: PyTree) -> tuple[State, Metrics]:
-            compiled = self._keep_to_one_mesh(choose_program(state, leading=leading))
-            if on_host:
-                compiled = partial(call_from_host, compiled)
-            if self._page_advisor is None:
-                return compiled(state, batch)
-            return self._page_advisor.run(compiled, state, batch)
+        # The search for NNX objects takes as long as a small step, and a step adds none.
+        if self._has_nnx_objects or not is_newest:
+            state = flat_state.flatten(state)
+            self._has_nnx_objects = flat_state.is_flat(state)
 
-        state, metrics = self._stepper.run(call_program, state, batch, is_newest=is_newest)
+        step = self._keep_to_one_mesh(choose_program(state, leading=leading))
+        if on_host:
+            step = partial(call_from_host, step)
+        if self._page_advisor is not None:
+            step = partial(self._page_advisor.run, step)
+        state, metrics = step(state, batch)
+        if self._has_nnx_objects:
+            state = flat_state.unflatten(state)
+
         self._newest_field_ids = list(map(id, state))
         if self._is_on_cpu and self._mesh.size > 1:
             self._wait_for_older_steps(metrics)

@@ -256,18 +256,6 @@ def thread_resources() -> Any:
 
 
 @_optional(
-    "_raw_value or _var_metadata of nnx.Variable",
-    consequence="The host takes longer to start a step of an NNX model.",
-)
-def nnx_variable_slots() -> Any:
-    """The descriptors of the slots in which an `nnx.Variable` has its value and its metadata."""
-    nnx = sys.modules["flax.nnx"]  # Only a caller that has a variable asks for these.
-    names = "_raw_value", "_var_metadata"
-    _require(nnx.Variable(0), *names)
-    return [_require(getattr(nnx.Variable, name), "__get__", "__set__") for name in names]
-
-
-@_optional(
     "threading._register_atexit",
     consequence="A script that does not close its jd.Site may wait for the other sites at its end, "
     "and any script for its data loading processes.",

@@ -12,7 +12,6 @@ import numpy as np
 import optax
 import pytest
 import runs
-from flax import nnx
 
 import jaxdist as jd
 from jaxdist.jaxprs.editing import remove_dead_code
@@ -37,7 +36,6 @@ PRIVATE = {
     "mesh_readers": ("jax._src", "shard_map"),
     "lowering": ("jax._src.interpreters.mlir", "lower_with_sharding_in_types"),
     "thread_resources": ("jax._src.mesh", "thread_resources"),
-    "nnx_variable_slots": ("flax.nnx:Variable", "_raw_value"),
     "register_before_threads_end": ("threading", "_register_atexit"),
 }
 # The library itself still needs the name, so only code of jaxdist finds it missing.
@@ -108,8 +106,6 @@ def test_every_private_name_is_hidden_by_a_test_and_present_in_the_installed_ver
     finders = {n: f for n, f in vars(compat).items() if n[0] != "_" and hasattr(f, "cache_clear")}
     assert finders.keys() == {*PRIVATE, "jit_cache_size"}
     assert all(inspect.unwrap(find)() is not None for find in finders.values())
-    value_slot, _ = compat.nnx_variable_slots()
-    assert value_slot.__get__(nnx.Param(3)) == 3
 
 
 @pytest.mark.slow
