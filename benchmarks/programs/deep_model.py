@@ -243,10 +243,10 @@ def time_plain_evaluation(model):
 
 
 def time_evaluation(model):
-    """`trainer.evaluate` after a step."""
+    """`trainer.evaluate` of a jitted metric after a step."""
     trainer = jd.execute(EXACT, loss_fn)
     state, _ = trainer.step(trainer.init(model), BATCH)
-    return time_host(partial(trainer.evaluate, state, loss_fn, BATCH))
+    return time_host(partial(trainer.evaluate, state, jax.jit(loss_fn), BATCH))
 
 
 def measure_gossip(make_topology, model):

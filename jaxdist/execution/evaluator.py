@@ -18,7 +18,6 @@ from jaxdist.execution.loss.model_calls import on_split_model
 from jaxdist.execution.loss.worker_traces import without_axes
 from jaxdist.execution.model_reader import ModelReader
 from jaxdist.execution.one_model import wrap_in_mesh
-from jaxdist.execution.outside_values import OutsideValues, list_outside_values, list_static_values
 from jaxdist.execution.sharding.batch_layouts import use_layout
 from jaxdist.execution.sharding.batch_placer import BatchPlacer
 from jaxdist.execution.sharding.placement import tree_signature
@@ -26,8 +25,9 @@ from jaxdist.execution.step_spec import StepSpec
 from jaxdist.type_aliases import Params, PyTree
 
 Metric = Callable[[Params, PyTree], PyTree]
-# Each of the metrics that are remembered keeps the arrays alive that it reads.
+# Each of the jitted metrics that are remembered keeps the arrays alive that it reads.
 MOST_METRICS = 8
+JITTED_FUNCTION = type(jax.jit(abs))
 
 
 class EvaluationResult(NamedTuple):
@@ -50,14 +50,12 @@ class _ReadoutProgram(NamedTuple):
       placer: transfers its batches.
       run: `run(metric, source, batch)`; the source is a flat state, or for another mesh the flat readout.
       shapes: those of the readout.
-      static_values: the classes and functions of the model, which the metric calls.
     """
 
     spec: StepSpec
     placer: BatchPlacer
     run: Any
     shapes: Params
-    static_values: list[Any]
 
 
 class Evaluator:
@@ -72,7 +70,7 @@ class Evaluator:
         self._reader = reader
         self._placer = BatchPlacer(spec, mesh)
         self._readout_programs: dict[Any, _ReadoutProgram] = {}
-        self._traced_metrics: dict[Any, tuple[SameFunction, OutsideValues]] = {}
+        self._traced_metrics: dict[Any, SameFunction] = {}
 
     def evaluate(self, state: State, metric: Metric, batch: PyTree) -> EvaluationResult:
         """The metrics for a checked flat state and a checked batch."""
@@ -102,18 +100,19 @@ class Evaluator:
     ) -> SameFunction:
         """The metric as a static argument. A trace of a deep model takes as long as a hundred calls."""
         axes = of_readout.spec.axes
-        outside = list_outside_values([metric, *of_readout.static_values])
-        key = outside and (outside.key, id(of_readout), tree_signature(batch))
+        # Only a trace shows what a function reads from outside. JAX does not trace a jitted one again either.
+        key = None
+        if isinstance(metric, JITTED_FUNCTION):
+            key = metric, id(of_readout), tree_signature(batch)
         if key in self._traced_metrics:
-            static, _ = self._traced_metrics[key]
-            return dataclasses.replace(static, function=on_split_model(metric, axes))
+            return self._traced_metrics[key]
 
         with axes.enter_user_mesh():
             static = as_static_function(metric, of_readout.shapes, batch, axes=axes)
-        if outside is not None:
+        if key is not None:
             if len(self._traced_metrics) == MOST_METRICS:
                 del self._traced_metrics[next(iter(self._traced_metrics))]
-            self._traced_metrics[key] = static, outside
+            self._traced_metrics[key] = static
         return static
 
     def _build_readout_program(self, state: State) -> _ReadoutProgram:
@@ -135,8 +134,7 @@ class Evaluator:
             return wrap_in_mesh(metric, mesh, spec.axes)(read_model(source), batch)
 
         shapes = without_axes(jax.eval_shape(read_model, state), 0)
-        static_values = list_static_values(jax.tree.structure(shapes))
-        return _ReadoutProgram(spec, placer, metric_of_readout, shapes, static_values)
+        return _ReadoutProgram(spec, placer, metric_of_readout, shapes)
 
 
 @partial(jax.jit, static_argnums=1)

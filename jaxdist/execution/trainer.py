@@ -454,8 +454,8 @@ class Trainer:
         Args:
           state: the current state; not donated.
           metric: `metric(params, batch)` -> a pytree of arrays. It compiles once, also as a lambda in a loop,
-            and again if a value that it reads from outside has changed. One that may read a file, draw with
-            NumPy or use another library than JAX's is traced at each call, unless it is a `jax.jit(metric)`.
+            and again if a value that it reads from outside has changed. To find that out, it is traced at
+            each call. So if you use a metric often, make `jax.jit(metric)` once and pass that.
           batch: the same examples for all workers, without a worker axis.
         """
         check_function("metric", metric, "params", "batch")
