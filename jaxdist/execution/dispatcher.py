@@ -1,7 +1,7 @@
 """Calls the jitted step with little work on the host, and limits the steps in flight on CPUs."""
 
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 import jax
@@ -11,13 +11,11 @@ from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.partition import get_frozen_arrays
 from jaxdist.execution import debug_nans, flat_state, frozen, outer_on_host, program
 from jaxdist.execution.checks import arguments as checks
-from jaxdist.execution.page_advisor import PageAdvisor
 from jaxdist.execution.sharding.global_batches import enter_layout
 from jaxdist.execution.sharding.placement import (
     call_from_host,
 )
 from jaxdist.execution.step_spec import StepSpec
-from jaxdist.processes import huge_pages
 from jaxdist.type_aliases import PyTree
 
 Metrics = dict[str, Any]
@@ -38,12 +36,6 @@ class StepDispatcher:
         self._has_nnx_objects = False
         self._newest_field_ids: list[int] = []
         self._losses_in_flight: list[jax.Array] = []
-
-    @cached_property
-    def _page_advisor(self) -> PageAdvisor | None:
-        if self._is_on_cpu and huge_pages.must_be_requested():
-            return PageAdvisor()
-        return None
 
     def is_newest(self, state: object) -> bool:
         """Whether this is what the last step returned, and was not donated since."""
@@ -94,8 +86,6 @@ class StepDispatcher:
         step = self._keep_to_one_mesh(choose_program(state, leading=leading))
         if on_host:
             step = partial(call_from_host, step)
-        if self._page_advisor is not None:
-            step = partial(self._page_advisor.run, step)
         state, metrics = step(state, batch)
         if self._has_nnx_objects:
             state = flat_state.unflatten(state)

@@ -25,13 +25,13 @@ def restart_with_huge_pages() -> None:
     tunables = os.environ.get(VARIABLE, "")
     arguments = sys.orig_argv[1:]
     is_main_program = arguments in (sys.argv, ["-m", "jaxdist", *sys.argv[1:]])
-    if not is_main_program or not must_be_requested():
+    if not is_main_program or not _must_be_requested():
         return
     os.environ[VARIABLE] = ":".join(filter(None, (tunables, f"{TUNABLE}=1")))
     os.execv(sys.executable, [sys.executable, *arguments])
 
 
-def must_be_requested() -> bool:
+def _must_be_requested() -> bool:
     """Whether programs must ask for transparent huge pages, and glibc has not been told whether to do so."""
     if TUNABLE in os.environ.get(VARIABLE, ""):
         return False

@@ -14,7 +14,6 @@ IS_LINUX = sys.platform == "linux"
 # A signal that neither terminals nor schedulers send.
 SPARE_SIGNAL: int = getattr(signal, "SIGRTMIN", signal.SIGURG)
 PR_SET_PDEATHSIG = 1
-MADV_HUGEPAGE = 14  # Not every build of Python has it in `mmap`.
 
 # Kills the process that has started it once that has another parent. A thread could not do so after `exec`,
 # or while the process is stopped.
@@ -72,13 +71,6 @@ def trim_heap() -> None:
     """Makes glibc return freed memory to the system."""
     with contextlib.suppress(AttributeError):  # another C library
         ctypes.CDLL(None).malloc_trim(0)
-
-
-def request_huge_pages(addresses: range) -> None:
-    """Asks for huge pages. Linux skips the addresses that are not mapped."""
-    if IS_LINUX:
-        start = ctypes.c_void_p(addresses.start)
-        ctypes.CDLL(None).madvise(start, ctypes.c_size_t(len(addresses)), MADV_HUGEPAGE)
 
 
 def reserve_disk_space(descriptor: int, size_bytes: int) -> None:
