@@ -5,8 +5,9 @@ import sys
 import threading
 from collections.abc import Sequence
 
-from jaxdist.cli import accelerators, fork_server
+from jaxdist.cli import accelerators
 from jaxdist.processes import huge_pages
+from jaxdist.processes.supervise import children
 
 # Commands that train or evaluate, themselves or in processes that they start.
 COMPUTING = {"train", "launch", "sweep", "eval"}
@@ -18,7 +19,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments is None:
         if COMPUTING.intersection(sys.argv[1:2]) and not accelerators.will_use_accelerators():
             huge_pages.restart_with_huge_pages()
-        fork_server.serve()
+        children.enter_job(sys.argv[1:])
     from jaxdist.cli import main as commands  # This import takes longer than the restart.
 
     code = commands.main(arguments)

@@ -110,7 +110,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_ERRORS": "The folder in which processes report errors to `jaxdist launch`.",
         "JAXDIST_JOB_FOLDER": "A shared folder in which the SLURM script finds the errors of a run that is "
         "in object storage.",
-        "JAXDIST_FORK_SERVER": "Marks the process from which `jaxdist launch` forks the others.",
+        "JAXDIST_SUPERVISOR_ID": "The process id of `jaxdist launch`, with which its processes end.",
         "JAXDIST_LOG_DIR JAXDIST_ON_EVENT": "The values of `--log-dir` and `--on-event`.",
         "TPU_SKIP_MDS_QUERY TPU_ACCELERATOR_TYPE TPU_WORKER_HOSTNAMES TPU_WORKER_ID "
         "ALLOW_MULTIPLE_LIBTPU_LOAD": "Let libtpu compile for a TPU that is not attached (`--target`).",

@@ -31,9 +31,8 @@ CPU_DEVICES = "JAX_NUM_CPU_DEVICES"
 ERRORS_FOLDER = "JAXDIST_ERRORS"
 # The number of restarts of this job so far. Set by `jaxdist launch`; absent: 0.
 RESTARTS = retries.RESTARTS
-# The process id of the supervisor. A process that has this variable is a fork server, which starts the
-# processes of a job. Only `jaxdist launch` sets it.
-FORK_SERVER = "JAXDIST_FORK_SERVER"
+# The process id of the supervisor, with which a process ends. Only `jaxdist launch` sets it.
+SUPERVISOR_ID = "JAXDIST_SUPERVISOR_ID"
 # The scheduler that restarts the job by its exit code: "slurm" or "gke-jobset". Set by the scripts of `launch
 # --on`. A process then marks an error after which a restart would not help (REFUSED_FILE).
 RESTARTER = "JAXDIST_RESTARTER"

@@ -1,65 +1,18 @@
-"""Starts a job's processes from a fork server. They are all killed when the supervisor ends."""
+"""Starts a job's processes. They are all killed when the supervisor ends."""
 
 import contextlib
-import json
 import os
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from multiprocessing.connection import Connection, Pipe
-from typing import NamedTuple
+import time
+from collections.abc import Iterator, Sequence
 
 from jaxdist.processes.lifecycle import protocol
 from jaxdist.utils import linux
 
-POLL_SECONDS = 0.05
-
-
-class Server(NamedTuple):
-    """A process that has imported JAX, and forks the processes of a job (`jaxdist/cli/fork_server.py`).
-
-    Attributes:
-      process: the server process.
-      channel: the connection for requests and reports.
-      exit_codes: the exit codes of the server and its processes by process id, None while they run. The
-        server is added when it has imported JAX.
-    """
-
-    process: subprocess.Popen[bytes]
-    channel: Connection
-    exit_codes: dict[int, int | None]
-
-
-class Child(NamedTuple):
-    """A process of the job.
-
-    Attributes:
-      pid: its id.
-      server: the server that has forked it.
-    """
-
-    pid: int
-    server: Server
-
-    def poll(self) -> int | None:
-        """The exit code, which is -n after signal n, or None while the process runs."""
-        _read_reports(self.server, 0.0)
-        return self.server.exit_codes[self.pid]
-
-    def send_signal(self, number: int) -> None:
-        """Sends a signal, unless the process has ended."""
-        if self.poll() is None:
-            os.kill(self.pid, number)
-
-    def kill(self) -> None:
-        """Kills the process and its process group, and waits for it to exit."""
-        # macOS denies the permission if all processes of the group have ended already.
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, signal.SIGKILL)
-        while self.poll() is None:
-            _read_reports(self.server, POLL_SECONDS)
+type Child = subprocess.Popen[bytes]
 
 
 def is_script(command: Sequence[str]) -> bool:
@@ -71,87 +24,66 @@ def is_script(command: Sequence[str]) -> bool:
     return command[0] != "train"
 
 
-@contextlib.contextmanager
-def manage_fork_server(command: Sequence[str], devices: int) -> Iterator[Callable[[], Server]]:
-    """Yields a function that returns the fork server, and starts a new one if that has ended.
+def start_child(command: Sequence[str], devices: int, variables: dict[str, str]) -> Child:
+    """Starts a process of the job, which begins with `enter_job`.
 
     Args:
-      command: what the forked processes run: `jaxdist COMMAND`, or a script.
-      devices: simulated CPU devices of each process.
+      command: what it runs: `jaxdist COMMAND`, or a script.
+      devices: its simulated CPU devices.
+      variables: its environment variables besides those of the supervisor.
     """
-    all_servers: list[Server] = []
-
-    def ensure_server() -> Server:
-        if not all_servers or all_servers[-1].process.poll() is not None:
-            all_servers.append(_start_server(command, devices))
-        return all_servers[-1]
-
-    try:
-        yield ensure_server
-    finally:
-        for server in all_servers:
-            server.channel.close()
-            server.process.kill()
-            server.process.wait()
+    of_job = {protocol.CPU_DEVICES: str(devices), protocol.SUPERVISOR_ID: str(os.getpid())}
+    return subprocess.Popen(
+        [sys.executable, "-m", "jaxdist", *command],
+        env={"JAX_PLATFORMS": "cpu", **os.environ, **of_job, **variables},
+        stdin=subprocess.DEVNULL,
+        # In a new session the process does not get Ctrl-C; the supervisor gets it and forwards it once.
+        start_new_session=True,
+    )
 
 
-def _start_server(command: Sequence[str], devices: int) -> Server:
-    variables = {protocol.CPU_DEVICES: str(devices), protocol.FORK_SERVER: str(os.getpid())}
-    channel, stdin = Pipe()
-    with stdin:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "jaxdist", *command],
-            env={"JAX_PLATFORMS": "cpu", **os.environ, **variables},
-            stdin=stdin.fileno(),
-            # In a new session the processes do not get Ctrl-C; the supervisor gets it and forwards it once.
-            start_new_session=True,
-        )
-    return Server(process, channel, {})
+def kill_child(child: Child) -> None:
+    """Kills a process and its process group, and waits for it to exit."""
+    # macOS denies the permission if all processes of the group have ended already.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(child.pid, signal.SIGKILL)
+    child.wait()
 
 
-def poll_ready(server: Server) -> bool:
-    """Waits a moment, and returns whether the server has imported JAX or has ended."""
-    _read_reports(server, POLL_SECONDS)
-    return server.process.pid in server.exit_codes
-
-
-def start_child(server: Server, environment: dict[str, str]) -> Child:
-    """Starts a process, with these environment variables besides those of the supervisor."""
-    previous_pids = set(server.exit_codes)
-    with contextlib.suppress(OSError):  # The server may have died.
-        server.channel.send_bytes(json.dumps(environment).encode())
-
-    while True:
-        new_pids = server.exit_codes.keys() - previous_pids
-        if new_pids:
-            return Child(new_pids.pop(), server)
-        if server.exit_codes[server.process.pid] is not None:
-            # The server has died, so the child reports the server's exit code.
-            return Child(server.process.pid, server)
-        _read_reports(server, POLL_SECONDS)
-
-
-def _read_reports(server: Server, seconds: float) -> None:
-    """Reads all pending reports of the server, waiting up to `seconds` for the first one."""
-    while server.channel.poll(seconds):
-        try:
-            report = server.channel.recv_bytes()
-        except EOFError, OSError:
-            # The server has exited, and its children die with it.
-            running_pids = [pid for pid, code in server.exit_codes.items() if code is None]
-            server.exit_codes.update(dict.fromkeys(running_pids, -signal.SIGKILL))
-            server.exit_codes[server.process.pid] = server.process.wait()
-            return
-        pid, code = json.loads(report)
-        server.exit_codes[pid] = code
-        seconds = 0.0
-
-
-def die_with(parent: int) -> None:
-    """Has this process killed when its parent ends, even by SIGKILL."""
-    linux.die_with_parent(parent)
-    if os.getppid() != parent:
+def enter_job(command: Sequence[str]) -> None:
+    """Ties this process to its supervisor, if it has one. A script then replaces the process."""
+    supervisor = os.environ.pop(protocol.SUPERVISOR_ID, "")
+    if not supervisor:
+        return
+    linux.die_with_parent(int(supervisor))
+    if os.getppid() != int(supervisor):  # It has ended before that request.
         os._exit(protocol.FAILED)
+
+    folder = os.environ.get(protocol.LOG_FOLDER)
+    if folder:
+        _log_to(os.path.join(folder, f"process_{os.environ[protocol.PROCESS_ID]}.log"))
+    if not is_script(command):
+        return
+
+    # Python ignores this signal, and an executed program would inherit that.
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    try:
+        os.execvp(command[0], list(command))
+    except OSError as error:
+        print(f"jaxdist: {command[0]}: {error.strerror}; write -- python my.py", file=sys.stderr)
+        sys.exit(protocol.REFUSAL)
+
+
+def _log_to(file: str) -> None:
+    """Appends all output to a file, including that of libraries. If that fails, it stays on the terminal."""
+    with contextlib.suppress(OSError), open(file, "a") as log:
+        print(
+            f"--- restart {os.environ[protocol.RESTARTS]} on {socket.gethostname()}, {time.ctime()}",
+            file=log,
+            flush=True,
+        )
+        for stream in (1, 2):
+            os.dup2(log.fileno(), stream)
 
 
 def make_environment(

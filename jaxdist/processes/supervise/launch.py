@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import FrameType
 
@@ -63,13 +64,12 @@ def launch(
     with (
         _supervisor_lock(folder) as log_event,
         collect_signals() as received_signals,
-        children.manage_fork_server(command, devices_per_process) as ensure_server,
     ):
         supervisor = _Supervisor(
             folder=folder,
             process_count=processes,
             is_script=children.is_script(command),
-            ensure_server=ensure_server,
+            start_child=partial(children.start_child, command, devices_per_process),
             received_signals=received_signals,
             log_event=log_event,
         )
@@ -84,7 +84,7 @@ class _Supervisor:
       folder: the run folder.
       process_count: the number of processes of each attempt.
       is_script: whether they run a user's script, whose status and checkpoints are unknown.
-      ensure_server: returns the fork server, and starts a new one if that has ended.
+      start_child: starts a process with some environment variables.
       received_signals: the requests to stop. A signal handler may append one between any two statements.
       log_event: records an event for `jaxdist status` and `--on-event`.
       restarts: the number of restarts so far.
@@ -93,7 +93,7 @@ class _Supervisor:
     folder: Path
     process_count: int
     is_script: bool
-    ensure_server: Callable[[], children.Server]
+    start_child: Callable[[dict[str, str]], children.Child]
     received_signals: list[int]
     log_event: Callable[..., None]
     restarts: int = 0
@@ -131,12 +131,6 @@ class _Supervisor:
         """Starts all processes, waits for all of them or the first failure, and then kills the rest."""
         remove_error_file(self.folder)
         with scratch.create_folder() as errors_folder, children.reserve_port() as port:
-            server = self.ensure_server()
-            if not self._wait_for_import(server):
-                return diagnosis.diagnose_interrupt(
-                    self.received_signals[-1], "stopped before the first step"
-                )
-
             processes = []
             try:
                 for rank in range(self.process_count):
@@ -144,22 +138,11 @@ class _Supervisor:
                         rank, self.process_count, self.restarts, port, str(errors_folder)
                     )
                     variables |= gpus.assign_gpus(rank, self.process_count)
-                    processes.append(children.start_child(server, variables))
+                    processes.append(self.start_child(variables))
                 return self._wait_for_end(processes, errors_folder)
             finally:
                 for process in processes:
-                    process.kill()
-
-    def _wait_for_import(self, server: children.Server) -> bool:
-        """Waits until the server has imported JAX. Returns False if a signal comes first."""
-        last_message_time = time.monotonic()
-        while not children.poll_ready(server):
-            if self.received_signals:
-                return False
-            if time.monotonic() - last_message_time >= watchdog.QUIET_SECONDS:
-                last_message_time = time.monotonic()
-                log("jaxdist launch: importing JAX")
-        return True
+                    children.kill_child(process)
 
     def _wait_for_end(self, processes: Sequence[children.Child], errors_folder: Path) -> AttemptEnd:
         pids = []

@@ -340,8 +340,7 @@ def test_the_launchers_of_an_elastic_job_leave_the_gpus_of_their_nodes_to_jax(
     monkeypatch.setattr(accelerators, "GPUS", (f"{tmp_path}/nvidia*",))
     accelerators.use_cpu_without_chips()
     monkeypatch.setattr(subprocess, "Popen", popen := mock.Mock())
-    with children.manage_fork_server(NASTY, 1) as server:
-        server()
+    children.start_child(NASTY, 1, {})
     assert popen.call_args.kwargs["env"]["JAX_PLATFORMS"] == platforms.get("JAX_PLATFORMS", "")
 
 

@@ -10,6 +10,7 @@ import secrets
 import socket
 import time
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
 from jaxdist.errors import Refused
@@ -61,10 +62,9 @@ def run(
     _check_leader(folder, options, job_identity)
     with (
         launch.collect_signals() as received_signals,
-        children.manage_fork_server(command, size.devices) as ensure_server,
         member.register_launcher(
             folder,
-            ensure_server,
+            partial(children.start_child, command, size.devices),
             received_signals,
             processes=size.offered,
             address=address or socket.gethostname(),
@@ -93,8 +93,7 @@ def _follow_or_lead(local_member: member.Member, size: SizeLimits, max_restarts:
             has_leader = not _is_free(_locate_leader_lock(local_member.folder))
             if not local_member.record.job:
                 _check_may_join(local_member, live_launchers.values())
-            # A launcher that still imports JAX leaves the lead to those that are ready.
-            if not has_leader and local_member.record.processes:
+            if not has_leader:
                 exit_code = _try_to_lead(local_member, size, max_restarts, monitor)
                 if exit_code is not None:
                     return exit_code

@@ -37,7 +37,7 @@ class Launcher(NamedTuple):
       address: the name or address by which other hosts reach its host.
       port: a free port, for the coordinator of the next attempt.
       options: the options in which all launchers of a job must agree, as text.
-      processes: the number of processes that it can run now; 0 while it imports JAX.
+      processes: the number of processes that it can run.
       leaving: whether it was asked to stop.
       attempt: the job and the number of the attempt that it takes part in.
       codes: the exit codes of its processes, None for those that run.

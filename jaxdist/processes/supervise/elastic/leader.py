@@ -18,8 +18,10 @@ from jaxdist.storage import file_lock, paths
 
 # The end of one process makes others fail at once, so the leader waits this long for the first report.
 SETTLE_SECONDS = 0.2
-# The first attempt waits this long for launchers that still import JAX.
-IMPORT_SECONDS = 60.0
+# Launchers that are started together do not arrive at once. A job that is not full waits this long for them.
+ARRIVAL_SECONDS = 5.0
+# An attempt waits this long for launchers that have not seen it.
+LATE_SECONDS = 60.0
 # The lock of a run whose host is gone stays for a while: an NFS server frees it after some 90 s.
 UNLOCK_SECONDS = 180.0
 RESIZE_CHECK_SECONDS = 0.5
@@ -121,7 +123,8 @@ class Leader:
             has_latecomers = any(
                 _is_late(launcher, attempt) for launcher in live_launchers.values()
             )
-            expects_more = has_latecomers and waited_seconds < IMPORT_SECONDS
+            is_early = attempt.number == 0 and waited_seconds < ARRIVAL_SECONDS
+            expects_more = is_early or (has_latecomers and waited_seconds < LATE_SECONDS)
             if (
                 size
                 and (is_full or not expects_more)
@@ -306,7 +309,7 @@ class Leader:
 
     def _wait_for_answers(self, attempt: Attempt) -> dict[str, Launcher]:
         """Waits until every live launcher has seen the new attempt, and returns the live launchers."""
-        deadline = time.monotonic() + IMPORT_SECONDS
+        deadline = time.monotonic() + LATE_SECONDS
         while True:
             self.member.follow(attempt)
             live_launchers = self._poll_launchers()
@@ -377,6 +380,5 @@ def _choose_coordinator_address(participants: list[Launcher]) -> str:
 
 
 def _is_late(launcher: Launcher, attempt: Attempt) -> bool:
-    """Whether to wait for a launcher: it has not seen the attempt, or still imports JAX for the first."""
-    is_importing = attempt.number == 0 and not launcher.processes
-    return not launcher.leaving and (launcher.attempt != attempt.key or is_importing)
+    """Whether to wait for a launcher, because it has not seen the attempt."""
+    return not launcher.leaving and launcher.attempt != attempt.key

@@ -16,10 +16,11 @@ from jaxdist.processes.supervise.elastic import attempts, launchers
 from jaxdist.storage import file_lock
 from jaxdist.utils import terminal
 
+POLL_SECONDS = 0.05
 WRITE_SECONDS = 0.25
 LEAVING_MESSAGE = "saving, then stopping; repeat the signal to stop at once"
-# All launchers have imported JAX, so their processes connect soon, unless a network is broken.
-START_SECONDS = 60
+# All launchers are there, so their processes connect once they have imported JAX, unless a network is broken.
+START_SECONDS = 120
 
 
 class StoppedAtOnce(Exception):
@@ -33,9 +34,7 @@ class Member:
     Attributes:
       folder: the run folder.
       record: what the other launchers know of it.
-      capacity: the number of processes that it can run.
-      ensure_server: returns the fork server, and starts a new one if that has ended.
-      server: the fork server.
+      start_child: starts a process with some environment variables.
       received_signals: the signals that ask this launcher to stop.
       abort_signals: the signals that stop everything immediately, without saving.
       processes: its processes of this attempt.
@@ -48,9 +47,7 @@ class Member:
 
     folder: Path
     record: launchers.Launcher
-    capacity: int
-    ensure_server: Callable[[], children.Server]
-    server: children.Server
+    start_child: Callable[[dict[str, str]], children.Child]
     received_signals: list[int]
     abort_signals: tuple[int, ...]
     processes: list[children.Child] = field(default_factory=list)
@@ -73,38 +70,29 @@ class Member:
             name = signal.Signals(self.received_signals[0]).name
             terminal.print_line(f"jaxdist launch: {name}: {LEAVING_MESSAGE}", sys.stderr)
 
-        # This wait returns early if a process ends.
-        is_server_ready = children.poll_ready(self.server)
-        has_server_ended = self.server.process.poll() is not None
-        if has_server_ended:
-            time.sleep(children.POLL_SECONDS)
-            if not self.processes:
-                self.server = self.ensure_server()
-
+        time.sleep(POLL_SECONDS)
         if attempt is not None:
             if attempt.key != self.record.attempt:
                 self._join_attempt(attempt)
-            if is_server_ready and not self.processes and self.record.token in attempt.ranks:
+            if not self.processes and self.record.token in attempt.ranks:
                 self._start_processes(attempt)
             if attempt.stop and not self.is_stopping:
                 self.is_stopping = True
                 for child in self.processes:
                     child.send_signal(signal.SIGTERM)
 
-        can_fork = is_server_ready and not has_server_ended
-        self._write_record(self.capacity if can_fork else 0)
+        self._write_record()
 
     def end_processes(self) -> None:
         """Kills the processes that are left."""
         for child in self.processes:
-            child.kill()
+            children.kill_child(child)
         self.processes = []
         self.freeze_detector = None
         self.is_stopping = False
 
     def _join_attempt(self, attempt: attempts.Attempt) -> None:
         self.end_processes()
-        self.server = self.ensure_server()
         self.port_reservation.close()
         # A new port each time: late processes of the last attempt must not reach the new coordinator.
         port = self.port_reservation.enter_context(children.reserve_port(""))
@@ -121,7 +109,7 @@ class Member:
             variables[protocol.COORDINATOR_ADDRESS] = attempt.address
             variables |= gpus.assign_gpus(rank - self.first_rank, count)
             variables[protocol.START_TIMEOUT] = seconds_to_start
-            self.processes.append(children.start_child(self.server, variables))
+            self.processes.append(self.start_child(variables))
 
         pids = [child.pid for child in self.processes]
         self.freeze_detector = liveness.FreezeDetector(
@@ -138,14 +126,13 @@ class Member:
         child = self.processes[frozen.process - self.first_rank]
         return tuple(diagnosis.diagnose_freeze(child, frozen))
 
-    def _write_record(self, capacity: int) -> None:
+    def _write_record(self) -> None:
         """Writes the record when it has changed, and periodically as a heartbeat."""
         frozen = self.record.frozen or self._diagnose_freeze()
         record = self.record._replace(
             codes=tuple(child.poll() for child in self.processes),
             frozen=frozen,
             leaving=bool(self.received_signals),
-            processes=capacity,
         )
         now = time.monotonic()
         if record != self.record or now - self.last_write_time > WRITE_SECONDS:
@@ -157,7 +144,7 @@ class Member:
 @contextlib.contextmanager
 def register_launcher(
     folder: Path,
-    ensure_server: Callable[[], children.Server],
+    start_child: Callable[[dict[str, str]], children.Child],
     received_signals: list[int],
     *,
     processes: int,
@@ -170,7 +157,7 @@ def register_launcher(
 
     Args:
       folder: the run folder.
-      ensure_server: see `children.manage_fork_server`.
+      start_child: starts a process with some environment variables.
       received_signals: a list to which received signals are added.
       processes: the number of processes that this launcher offers.
       address: the name or address of this host for others.
@@ -187,7 +174,7 @@ def register_launcher(
         address=address,
         port=0,
         options=options,
-        processes=0,
+        processes=processes,
         leaving=False,
         attempt=("", 0),
         codes=(),
@@ -199,9 +186,7 @@ def register_launcher(
     member = Member(
         folder=folder,
         record=record,
-        capacity=processes,
-        ensure_server=ensure_server,
-        server=ensure_server(),
+        start_child=start_child,
         received_signals=received_signals,
         abort_signals=abort_signals,
     )
