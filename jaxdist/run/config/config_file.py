@@ -32,7 +32,6 @@ from jaxdist.run.record import (
     provenance,
     run_folder,
     signatures,
-    unsigned_records,
 )
 from jaxdist.run.record.as_json import as_json
 from jaxdist.storage import home, paths, run_files
@@ -356,8 +355,7 @@ def get_arguments(record: Mapping[str, Any]) -> list[str]:
 
 def _check_signed_by_user(folder: Path, record: dict[str, Any]) -> None:
     path = record["config"]
-    unsigned = "signature" not in record and unsigned_records.was_written_here(folder)
-    if not (unsigned or signatures.is_signed_by_user(record)):
+    if not signatures.is_signed_by_user(record):
         name = Path(path).name
         raise Refused(
             f"{folder} was not created by you on this machine, so its config is not executed: write "

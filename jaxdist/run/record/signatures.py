@@ -9,8 +9,7 @@ Each user therefore has a private key outside of all run folders. Records are si
 the config, its keywords, and the checksums of its modules. The config named in a record is executed only if
 the signature is valid and the file still has the same program. Otherwise the user must name a config with
 `--config FILE`, and the folder provides only data: keywords and arrays. Files inside a run's folder are never
-executed, even if the user names them. Runs of the first release have no signature: see
-`jaxdist/run/record/unsigned_records.py`.
+executed, even if the user names them. Runs of the first release have no signature, so they need `--config`.
 
 This does not protect against an attacker who can write to the user's own files. Modules that the config
 imports are found by Python's usual rules.

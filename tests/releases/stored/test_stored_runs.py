@@ -1,9 +1,7 @@
 """Runs that earlier releases have stored open whole: evaluated, exported, compared, resumed, begun from."""
 
 import itertools
-import json
 import re
-import time
 
 import jax
 import numpy as np
@@ -29,7 +27,7 @@ from jaxdist.errors import Refused
 from jaxdist.run.config import config_file
 from jaxdist.run.record import run_folder
 from jaxdist.run.restore import restored
-from jaxdist.storage import manifest, paths
+from jaxdist.storage import paths
 
 LATER = [release for release in RELEASES if release != "bf92eb5"]  # with jd.train, sweeps, exports
 IN_CI = [*zip(itertools.cycle(["sharded", "federated"]), RELEASES)]
@@ -116,20 +114,10 @@ def test_metrics_of_the_first_release_are_compared_by_their_present_names(tmp_pa
     assert " -" not in table.splitlines()[1], "a metric is missing"
 
 
-def test_a_record_of_the_first_release_runs_a_config_only_if_it_was_written_here(
+def test_a_record_of_the_first_release_runs_no_config_that_the_user_has_not_named(
     tmp_path, monkeypatch
 ):
-    run, config = unpack("bf92eb5", "gossip", tmp_path)
+    run, _ = unpack("bf92eb5", "gossip", tmp_path)
     monkeypatch.chdir(tmp_path)  # it has a relative path
-    with pytest.raises(Refused, match="was not created by you on this machine"):
-        config_file.read_recorded(run)
-    # As if the run had been made now: only then do its own times agree with those of the kernel.
-    for step in (run / "checkpoints").iterdir():
-        file = step / "_CHECKPOINT_METADATA"
-        about = json.loads(file.read_text())
-        file.write_text(json.dumps(about | {"commit_timestamp_nsecs": time.time_ns()}))
-        manifest.write(step)
-    assert config_file.read_recorded(run).keywords["method_name"] == "gossip"
-    config.write_text(config.read_text() + "\nprint('another program')\n")
-    with pytest.raises(Refused, match="has changed since"):
+    with pytest.raises(Refused, match=r"was not created by you on this machine.* --config FILE"):
         config_file.read_recorded(run)
