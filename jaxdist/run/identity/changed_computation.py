@@ -1,9 +1,7 @@
 """Lists the parts of a fingerprint that differ, and says which of them are only doubts."""
 
 import dataclasses
-import math
 from collections.abc import Collection, Sequence
-from typing import cast
 
 from jaxdist.execution.detectors import Finding
 from jaxdist.execution.trainer import measure_split
@@ -15,17 +13,13 @@ from jaxdist.run.experiment import get_best_metric, trainer_of
 from jaxdist.run.identity import fingerprint, sketches, step_fingerprint
 from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.fingerprint import (
-    DEFAULT_REMAT,
     EARLY_STOPPING,
     EVALUATION_ROWS,
     FILES,
     HYPERPARAMETERS,
-    NAMED_ARRAYS,
     WITHOUT_METRICS,
     Fingerprint,
 )
-from jaxdist.storage.metric_records import stream_metrics
-from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils.policies import UNFINISHED, UPGRADED, allows, differences
 from jaxdist.utils.result_warnings import ignore_warnings
 
@@ -52,12 +46,10 @@ def compare_fingerprints(old: Fingerprint, new: Fingerprint, config: Config) -> 
         parts.remove("parameters")
 
     has_other_remat = "forward" in old and old.get("remat") != new.get("remat")
-    # The models of a later release recompute or name arrays that those of the run did not.
-    has_new_default = any(new.get(x) and x not in old for x in (DEFAULT_REMAT, NAMED_ARRAYS))
     is_same_forward = "forward" in old and old["forward"] == new.get("forward")
-    if "step" in parts and is_same_forward and (has_other_remat or has_new_default):
+    if "step" in parts and is_same_forward and has_other_remat:
         parts.remove("step")
-    if has_other_remat and (old.get("remat") or not has_new_default):
+    if has_other_remat:
         remarks.append(OTHER_REMAT)
 
     is_same_training = WITHOUT_METRICS in old and old[WITHOUT_METRICS] == new.get(WITHOUT_METRICS)
@@ -184,20 +176,6 @@ def list_blind_spots(
     if old and old.get("versions", {}).get("jaxdist") != new.get("versions", {}).get("jaxdist"):
         spots.append(OTHER_RELEASE)
     return spots
-
-
-def read_fingerprint(stored: StoredRun, new: Fingerprint, config: Config) -> Fingerprint:
-    """The fingerprint of a run. Release 0.4.0 has an injected learning rate only among its metrics."""
-    old = cast(Fingerprint, stored.fingerprint)
-    new_values = new.get(HYPERPARAMETERS, {})
-    rates = [path for path in new_values if path.endswith("/learning_rate")]
-    is_scheduled = "learning_rate" in config.experiment.schedules
-    if not old or HYPERPARAMETERS in old or len(rates) != 1 or is_scheduled:
-        return old
-    rate = next(iter(stream_metrics(stored.folder)), {}).get("learning_rate")
-    if rate is None or math.isclose(rate, new_values[rates[0]], rel_tol=1e-2):
-        return old
-    return {**old, HYPERPARAMETERS: new_values | {rates[0]: rate}}
 
 
 def trace_as_recorded(

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from jaxdist.checkpoint import step_folders
 from jaxdist.processes import barriers, coordinator
@@ -133,7 +133,7 @@ def compare_with_run(
             new = fingerprinting.make_fingerprint(config, checked)
         is_compared = bool(new) and _needs_comparison(start)
         if is_compared:
-            old = changed_computation.read_fingerprint(start.stored, new, config)
+            old = cast(Fingerprint, start.stored.fingerprint)
             situation = _find_situation(start, is_finished())
 
         as_recorded = new.copy()

@@ -52,10 +52,6 @@ class Fingerprint(TypedDict, total=False):
       constants: the digest of all its constants.
       is_random: whether the loss draws random numbers.
       remat: the digest of the policies of `jax.checkpoint` in the loss; empty if it has none.
-      default_remat: whether a GPT or a Llama recomputes its cheap operations. In a run without this field,
-        it may not have.
-      named_arrays: whether the loss names arrays for `jax.checkpoint`, which the models of release 0.5.0
-        did not.
       untraced: the error for which there is no digest of the step.
     """
 
@@ -95,20 +91,16 @@ class Fingerprint(TypedDict, total=False):
     constants: str
     is_random: bool
     remat: str
-    default_remat: bool
-    named_arrays: bool
     untraced: str
 
 
 # These are the names of fields that other modules read.
 ALL_EXAMPLES: Final = "all_examples"
 BATCH_SIZE: Final = "examples_per_batch"
-DEFAULT_REMAT: Final = "default_remat"
 EARLY_STOPPING: Final = "early_stopping"
 EVALUATION_ROWS: Final = "evaluation_rows"
 FILES: Final = "files"
 HYPERPARAMETERS: Final = "hyperparameters"
-NAMED_ARRAYS: Final = "named_arrays"
 WITHOUT_METRICS: Final = "step_without_metrics"
 BATCH_PARTS = {"batch", "batch_of_worker_0"}
 DATA_PARTS = {*BATCH_PARTS, "examples", "evaluation_data"}

@@ -9,7 +9,6 @@ import dataclasses
 import warnings
 from collections import Counter
 from functools import partial, reduce
-from typing import Any
 
 import jax
 import numpy as np
@@ -136,8 +135,6 @@ def _digest_step(
         "operations": sorted(operations),
         "is_random": draws_numbers(loss.program),
         "remat": _describe_remat(loss.program),
-        "default_remat": any(map(_is_default_policy, _list_policies(loss.program))),
-        "named_arrays": "name" in map(get_primitive_name, walk_equations(loss.program)),
     }
 
 
@@ -162,17 +159,11 @@ def _split_off_metrics(result: PyTree) -> tuple[PyTree, list[int]]:
     return (value, state_updates), [position for position, flag in enumerate(flags) if flag]
 
 
-def _list_policies(loss: Jaxpr) -> list[Any]:
-    return [x.params["policy"] for x in walk_equations(loss) if get_primitive_name(x) == "remat2"]
-
-
-def _is_default_policy(policy: object) -> bool:
-    return getattr(policy, "__module__", None) == "jaxdist.models.decoder"
-
-
 def _describe_remat(loss: Jaxpr) -> str:
     """A digest of the policies of all calls of `jax.checkpoint` in a loss; empty if it has none."""
-    policies = _list_policies(loss)
+    policies = [
+        x.params["policy"] for x in walk_equations(loss) if get_primitive_name(x) == "remat2"
+    ]
     if not policies:
         return ""
     return digests.digest_texts(

@@ -149,6 +149,7 @@ def test_a_new_injected_rate_applies_even_after_a_kill(is_old):
     jd.train(inject(1.0), "run")
     if is_old:
         as_of_release_0_4()
+        jd.train(inject(1.0), "run")  # This is the upgrade step of the changelog.
     change = r"learning_rate was 1 and is 0\.25"
     with pytest.raises(jd.Refused, match=change):
         jd.train(inject(0.25), "run")
