@@ -29,9 +29,8 @@ SELF_CONTAINED = (
 # These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (
     *("compiled", "processes", "frameworks", "language_model", "lora", "gpu"),
-    *("language_model_ddp", "plain_gpt", "activation_memory", "gpt_profile"),
     *("less_communication", "site_tuning", "four_sites", "recipe_trials", "lora_sites"),
-    *("sites", "site_fine_tuning", "second_compression", "simulated_sites", "continued_sites"),
+    *("sites", "second_compression", "simulated_sites", "continued_sites"),
     *("private_sites", "private_step", "torch_loader", "busy_devices", "input_pipeline"),
     *("start_up", "site_loss_gap"),
 )

@@ -168,16 +168,6 @@ def time_in_turns(
         return Measured(seconds, {title: peak_bytes(x) for title, x in programs.items()})
 
 
-def make_loss(model: Any) -> Callable[..., Any]:
-    """A loss of tokens that does the work of `jd.tasks.text`."""
-
-    def loss(params: Any, tokens: jax.Array, key: jax.Array) -> Any:
-        states, embedding = model.apply({"params": params}, tokens, method="features")
-        return jd.models.tiled_cross_entropy(states, embedding, tokens).mean(), {}
-
-    return loss
-
-
 def trace_parameters(model: Any) -> Any:
     """The shapes of a model's parameters."""
     return jax.eval_shape(model.init, jax.random.key(0), np.zeros((1, 1), np.int32))["params"]

@@ -2,12 +2,12 @@
 
 import doctest
 
-from benchmarks.cross_site import site_fine_tuning, sites
+from benchmarks.cross_site import sites
 from benchmarks.harness import environments
 
 
 def test_the_doctests_pass():
-    assert not any(doctest.testmod(module).failed for module in (sites, site_fine_tuning))
+    assert not doctest.testmod(sites).failed
 
 
 def test_the_second_runs_are_in_reverse_order_and_each_counts_for_its_program(monkeypatch):
