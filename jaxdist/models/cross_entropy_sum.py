@@ -16,7 +16,6 @@ from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
-from jaxdist.models.cpu_attention import is_on_one_cpu
 from jaxdist.models.cross_entropy import LANES, check_shapes, choose_tile_size, tiled_cross_entropy
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import ceil_div, round_up
@@ -35,7 +34,6 @@ class TokenTiling(NamedTuple):
       groups: the number of devices along `example_axes`.
       tiles: the number of tiles of each group.
       tokens: the tokens of a tile.
-      is_for_cache: whether all logits fit on one CPU, which is faster with tiles of words in its cache.
     """
 
     tile_size: int
@@ -44,7 +42,6 @@ class TokenTiling(NamedTuple):
     groups: int
     tiles: int
     tokens: int
-    is_for_cache: bool = False
 
 
 def tiled_cross_entropy_sum(
@@ -118,7 +115,7 @@ def _choose_tiling(shape: tuple[int, ...], vocabulary: int, tile_size: int) -> T
     tiling = TokenTiling(tile_size, (*example_axes,), (*word_axes,), groups, 1, group_tokens)
     most_tokens = max(tile_size // words, 1)
     if group_tokens <= most_tokens:
-        return tiling._replace(is_for_cache=is_on_one_cpu())
+        return tiling
 
     multiple = LANES if most_tokens >= LANES else 1
     tiles = ceil_div(group_tokens, most_tokens // multiple * multiple)
@@ -142,7 +139,7 @@ _sum_with_gradients = jax.custom_jvp(_sum_losses, nondiff_argnums=(0,))
 
 @partial(_sum_with_gradients.defjvp, symbolic_zeros=True)
 def _differentiate(tiling: TokenTiling, primals: Any, tangents: Any) -> tuple[jax.Array, jax.Array]:
-    if tiling.is_for_cache:
+    if tiling.tiles == 1:  # All logits fit, so the backward pass can keep them.
         return _differentiate_plainly(tiling, primals, tangents)
 
     states, embedding, labels, weights = primals
@@ -180,8 +177,9 @@ def _differentiate(tiling: TokenTiling, primals: Any, tangents: Any) -> tuple[ja
     if not isinstance(states_tangent, SymbolicZero):
         tangent += scale * (states_gradient * states_tangent.astype(wide)).sum()
     if not is_frozen:
-        # In this order, the groups send their gradients in the dtype of the products.
-        copies = jnp.broadcast_to(embedding_tangent.astype(states.dtype), table_shape)
+        # The transpose of this product adds up the groups in 16 bits; that of a broadcast would send 32.
+        ones = jnp.ones(tiling.groups, states.dtype)
+        copies = jnp.einsum("g,vd->gvd", ones, embedding_tangent.astype(states.dtype))
         tangent += scale * (table_gradient * copies.astype(wide)).sum()
     if not isinstance(weights_tangent, SymbolicZero):
         tangent += (losses * weights_tangent).sum()
@@ -204,15 +202,16 @@ def _compute_tile(
     """The losses [groups, tokens], and the derivative of their weighted sum by the logits."""
     logits = jnp.einsum("gtd,vd->gtv", states, table, preferred_element_type=weights.dtype)
     logits = _constrain(logits, tiling, tiling.example_axes, None, tiling.word_axes)
-    is_label = jnp.arange(len(table), dtype=jnp.int32)[None, None] == labels[..., None]
-    shifted = logits - lax.stop_gradient(logits.max(-1, keepdims=True))
-    total = jnp.exp(shifted).sum(-1, keepdims=True)
-    losses = jnp.log(total[..., 0]) - jnp.where(is_label, shifted, 0).sum(-1)
+    largest = lax.stop_gradient(logits.max(-1, keepdims=True))
+    log_total = jnp.log(jnp.exp(logits - largest).sum(-1, keepdims=True))
+    chosen = jnp.take_along_axis(logits, labels[..., None], -1, mode="promise_in_bounds")
+    losses = log_total + (largest - chosen)
 
     # With a second exponential of another argument, XLA stores no float32 array of probabilities.
-    probabilities = jnp.exp(shifted - jnp.log(total))
+    probabilities = jnp.exp(logits - largest - log_total)
+    is_label = jnp.arange(len(table), dtype=jnp.int32)[None, None] == labels[..., None]
     slopes = weights[..., None] * jnp.where(is_label, probabilities - 1, probabilities)
-    return losses, slopes.astype(states.dtype)
+    return losses[..., 0], slopes.astype(states.dtype)
 
 
 def _constrain(x: jax.Array, tiling: TokenTiling, *axes: tuple[str, ...] | None) -> jax.Array:

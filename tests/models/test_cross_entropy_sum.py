@@ -1,6 +1,7 @@
 """The summed cross entropy equals NumPy's in three products, wherever the engine puts it."""
 
 import math
+import re
 from functools import partial
 
 import jax
@@ -147,6 +148,21 @@ def test_each_mapped_example_gets_its_own_gradient():
     assert_close([gradients], [np.stack(expected)])
 
 
+@pytest.mark.medium
+def test_bfloat16_has_the_gradients_of_numpy_on_several_devices():
+    states, embedding = STATES.astype("bfloat16"), np.float32(EMBEDDING.astype("bfloat16"))
+
+    def loss_fn(embedding, batch):
+        return tiled_cross_entropy_sum(*batch[:1], embedding, *batch[1:], tile_size=3 * WORDS)
+
+    trainer = jd.execute(
+        jd.all_reduce(optax.sgd(1.0)), loss_fn, workers=1, mesh=make_mesh(worker=1, fsdp=2)
+    )
+    state, _ = trainer.step(trainer.init(embedding), (states[None], LABELS[None], MASK[None]))
+    expected = compute_in_float64(states, embedding, LABELS, MASK)[2]
+    assert_close([embedding - trainer.readout(state)], [expected], tolerance=2**-7)
+
+
 LARGE = jd.models.Llama(150_016, 1024, layers=1, heads=2, kv_heads=2, width=16, hidden=16)
 LAYOUTS = {
     "one worker": {},
@@ -177,7 +193,7 @@ def trace_text_step(folder, *, workers=1, lora_rank=0, execution=(), clipping=No
 
 def list_vocabulary_products(lowered):
     products = [line for line in lowered.as_text().splitlines() if "dot_general" in line]
-    return [line for line in products if str(LARGE.vocabulary) in line]
+    return [line for line in products if re.search(rf"x\d{{3,}}x{LARGE.vocabulary}xf32", line)]
 
 
 @pytest.mark.medium
@@ -195,6 +211,25 @@ def test_a_tile_follows_the_memory(gibibytes, tokens, tmp_path):
     execution = {"memory_bytes": gibibytes and gibibytes << 30}
     logits, *_ = list_vocabulary_products(trace_text_step(tmp_path, execution=execution))
     assert f"x{tokens}x{LARGE.vocabulary}xf32>" in logits
+
+
+@pytest.mark.slow
+@pytest.mark.tpu
+def test_gpus_gather_the_embedding_once_and_add_up_its_gradient_in_bfloat16():
+    pytest.importorskip("jax_plugins.xla_cuda13")
+    mesh = Mesh(np.array(jd.targets.devices("h100:4"))[None], ("worker", "fsdp"))
+    shapes = {"states": (8, 64, 64), "embedding": (4096, 64)}
+    params = {name: jax.ShapeDtypeStruct(shape, np.float32) for name, shape in shapes.items()}
+
+    def loss_fn(params, labels):
+        states = params["states"].astype("bfloat16")
+        return tiled_cross_entropy_sum(states, params["embedding"], labels, tile_size=1 << 16)
+
+    layouts = {"states": jax.P("fsdp"), "embedding": jax.P(None, "fsdp")}
+    algorithm = jd.all_reduce(optax.sgd(0.1))
+    trainer = jd.execute(algorithm, loss_fn, workers=1, mesh=mesh, sharding=layouts)
+    sent = jd.audit.inspect(trainer.lower(params, np.zeros((1, 8, 64), np.int32))).sent()
+    assert sent == pytest.approx(2 * (3 / 4) * 2 * 4096 * 64, rel=1e-3)
 
 
 @pytest.mark.medium
