@@ -26,6 +26,8 @@ FEW_SLOTS = 16
 SHORTEST_DOCUMENT = 16  # A row has no more slots than documents of this length would need.
 WORKSPACE_SHARE, LEAST_WORKSPACE_BYTES = 32, 1 << 30
 
+KEY_TILE = 128  # The keys that cuDNN's kernel takes at once.
+
 _is_without_device = contextvars.ContextVar("is_without_device", default=False)
 
 
@@ -118,7 +120,22 @@ def masked(
     )
 
 
-_masked = partial(masked, implementation="cudnn")
+def _masked(*given: jax.Array, causal: bool) -> jax.Array:
+    """`masked` by cuDNN, for rows that do not end in the middle of one of its tiles.
+
+    With a mask, its gradient can be NaN for those on Hopper: https://github.com/pytorch/pytorch/issues/196678
+    """
+    length = given[0].shape[1]
+    if len(given) < 4 or length % KEY_TILE != KEY_TILE // 2:
+        return masked(*given, causal=causal, implementation="cudnn")
+
+    *arrays, segments = given
+    padding = (0, 0), (0, KEY_TILE // 2)
+    arrays = [jnp.pad(x, (*padding, (0, 0), (0, 0))) for x in arrays]
+    # The first position of a segment is its number now, so that -1 is free for the padding.
+    firsts = (segments[:, :, None] == segments[:, None, :]).argmax(-1)
+    arrays.append(jnp.pad(firsts, padding, constant_values=-1))
+    return masked(*arrays, causal=causal, implementation="cudnn")[:, :length]
 
 
 def _in_best_layout(*given: jax.Array, causal: bool, workspace_bytes: int) -> jax.Array:

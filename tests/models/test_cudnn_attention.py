@@ -152,6 +152,22 @@ def test_an_a100_has_the_values_of_xla_in_one_forward_and_one_backward_pass(
     assert_like_float32(reached, by_xla, ARRAYS, segments)
 
 
+@pytest.mark.medium
+@pytest.mark.parametrize("causal", [True, False])
+def test_a_masked_row_that_ends_in_the_middle_of_a_tile_is_padded(causal):
+    *arrays, cotangent = (drawn(64, heads, SIZE, seed=i) for i, heads in enumerate((4, 2, 2, 4)))
+    segments = np.int32(np.arange(64) // np.array([[5], [9], [20], [64]]) % 3 - 1)
+    with emulated_cudnn.installed(8.0):
+        kernel = cudnn_attention.kernel(causal=causal, packed=False)
+        program = jax.jit(partial(with_gradients, kernel))
+        assert {x for _, x in calls_for_gpus(program, arrays, cotangent, segments)} == {"4x128x4x8"}
+        reached = program(arrays, cotangent, segments)
+    wide = [np.float32(x) for x in arrays]
+    expected = with_gradients(partial(by_xla, causal=causal), wide, cotangent, segments)
+    for x, y in zip(reached, expected, strict=True):
+        np.testing.assert_allclose(np.float32(x), y, atol=2**-7 * np.abs(y).max())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("capability", [8.0, 9.0])
 def test_the_kernel_runs_in_a_further_vmap_that_maps_only_some_arguments(capability):
