@@ -6,6 +6,7 @@ from typing import Any, Literal, NamedTuple
 import jax
 from jax.sharding import Mesh
 
+from jaxdist.errors import Refused
 from jaxdist.execution.sharding import state_sharding
 from jaxdist.execution.sharding.spreading import SpreadExamples, should_spread
 from jaxdist.execution.sharding.worker_axis import count_slices
@@ -71,9 +72,10 @@ class Execution(NamedTuple):
       master_weights: keep trained arrays that arrive in bfloat16 or float16 in float32, with their optimizer
         state, because 16 bits round small updates away. The loss and the readout get the original dtype.
       memory_bytes: the memory of a worker on each of its devices. The tiles of logits, the workspace of
-        packed attention and the microbatches of DP-SGD are shares of it; it limits nothing else. None means
-        what JAX may use of a device, divided among its workers and rounded down to a power of two. A run
-        records that, and keeps it when it resumes on devices that have as much.
+        packed attention and the microbatches of DP-SGD are shares of it; it limits nothing else, and tiles do
+        not shrink below those for 4 GiB. None means what JAX may use of a device, divided among its workers
+        and rounded down to a power of two. A run records that, and keeps it when it resumes on devices that
+        have as much.
     """
 
     accumulate: int = 1
@@ -132,7 +134,12 @@ class Execution(NamedTuple):
     def choose_memory_bytes(self, mesh: Mesh, workers: int) -> int | None:
         """`memory_bytes`, or else a worker's share of a device of this mesh; None for a CPU."""
         if self.memory_bytes is not None:
-            return check_count("memory_bytes", self.memory_bytes)
+            if not is_count(self.memory_bytes):
+                raise Refused(
+                    f"memory_bytes={self.memory_bytes!r}: expected a positive integer; write for example "
+                    "memory_bytes=8 * 2**30"
+                )
+            return int(self.memory_bytes)
         # Reproducible workers take turns, and their sizes must not depend on the layout.
         sharing = 1 if self.reproducible else workers // count_slices(mesh)
         return memory.measure_share(find_own_device(mesh), sharing)

@@ -4,6 +4,7 @@ Wijmans et al., Cut Your Losses in Large-Vocabulary Language Models, ICLR 2025. 
 """
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ import numpy as np
 import optax
 from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import SymbolicZero
+from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
@@ -71,7 +73,14 @@ def tiled_cross_entropy(
       [[1000.0, 1000.0]]
     """
     check_shapes(states, embedding, labels)
-    tile_size = choose_tile_size(tile_size)
+    compute = partial(_compute_losses, choose_tile_size(tile_size))
+    token_axes = jax.typeof(states).sharding.spec[:2]
+    return call_on_any_mesh(compute, PartitionSpec(*token_axes), states, embedding, labels)
+
+
+def _compute_losses(
+    tile_size: int, states: jax.Array, embedding: jax.Array, labels: jax.Array
+) -> jax.Array:
     vocabulary = len(embedding)
     # Each device along "model" has its own words, and every tile takes some words from each.
     groups = decoder.devices_along("model", vocabulary)
@@ -86,6 +95,16 @@ def tiled_cross_entropy(
     count = -(-words // (min(largest_tile, CPU_TILE_WORDS) if for_cache else largest_tile))
     size = -(-words // (count * LANES)) * LANES
     return _losses(Tiling(groups, count, size, fits), states, embedding, labels.astype(jnp.int32))
+
+
+def call_on_any_mesh(
+    function: Callable[..., jax.Array], result_spec: PartitionSpec, *arrays: jax.Array
+) -> jax.Array:
+    """Calls a function that is written for automatic axes, also under explicit ones and in a `shard_map`."""
+    explicit_axes = jax.sharding.get_abstract_mesh().explicit_axes
+    if explicit_axes:
+        function = jax.sharding.auto_axes(function, axes=explicit_axes, out_sharding=result_spec)
+    return function(*decoder.vary_alike(*arrays))
 
 
 def check_shapes(states: jax.Array, embedding: jax.Array, labels: jax.Array) -> None:

@@ -16,7 +16,13 @@ from jax.sharding import PartitionSpec
 
 from jaxdist.errors import Refused
 from jaxdist.models import decoder
-from jaxdist.models.cross_entropy import LANES, check_shapes, choose_tile_size, tiled_cross_entropy
+from jaxdist.models.cross_entropy import (
+    LANES,
+    call_on_any_mesh,
+    check_shapes,
+    choose_tile_size,
+    tiled_cross_entropy,
+)
 from jaxdist.worker import layout
 from jaxdist.worker.shapes import ceil_div, round_up
 
@@ -90,18 +96,35 @@ def tiled_cross_entropy_sum(
             f"jnp.broadcast_to(weights, {labels.shape})"
         )
     wide = np.promote_types(states.dtype, np.float32)
-    weights = jnp.broadcast_to(jnp.asarray(weights).astype(wide), labels.shape)
+    arrays = states, embedding, labels, jnp.asarray(weights).astype(wide)
+    compute = partial(_compute_sum, choose_tile_size(tile_size))
+    return call_on_any_mesh(compute, PartitionSpec(), *arrays)
+
+
+def _compute_sum(
+    tile_size: int, states: jax.Array, embedding: jax.Array, labels: jax.Array, weights: jax.Array
+) -> jax.Array:
     labels = labels.astype(jnp.int32)
     is_word = (labels >= 0) & (labels < len(embedding))
     weights = jnp.where(is_word | (weights == 0), weights, jnp.nan)
     labels = jnp.where(is_word, labels, 0)
 
-    tiling = _choose_tiling(labels.shape, len(embedding), choose_tile_size(tile_size))
+    tiling = _choose_tiling(labels.shape, len(embedding), tile_size)
     return _sum_with_gradients(tiling, states, embedding, labels, weights)
 
 
+def _find_example_axes(rows: int) -> dict[str, int]:
+    """Outside a trainer, any axis but "model" may split the examples, so the tokens are spread over all."""
+    if layout.axes():
+        return decoder.find_example_axes(rows)
+    mesh = jax.sharding.get_abstract_mesh()
+    sizes = {name: mesh.shape[name] for name in mesh.auto_axes if name != "model"}
+    names = layout.example_axes(sizes, rows, layout.ExampleAxes((*sizes,), free=()))
+    return {name: sizes[name] for name in names}
+
+
 def _choose_tiling(shape: tuple[int, ...], vocabulary: int, tile_size: int) -> TokenTiling:
-    example_axes = decoder.find_example_axes(shape[0])
+    example_axes = _find_example_axes(shape[0])
     groups = math.prod(example_axes.values())
     word_axes = []
     words = vocabulary
@@ -168,7 +191,7 @@ def _differentiate(tiling: TokenTiling, primals: Any, tangents: Any) -> tuple[ja
     # Each group has a gradient of its own, so that the devices add them up once, and not for each tile.
     by_groups = tiling.example_axes, tiling.word_axes, None
     table_shape = (tiling.groups, *table.shape)
-    zeros = None if is_frozen else _make_zeros(table_shape, wide, like=primals)
+    zeros = None if is_frozen else jnp.broadcast_to(jnp.zeros_like(table, wide), table_shape)
     tiles = [_split_tokens(x, tiling) for x in (states, labels, weights / scale)]
     table_gradient, per_token = lax.scan(add_tile, zeros, tiles)
     losses, states_gradient = (_join_tokens(x, tiling, labels.shape) for x in per_token)
@@ -218,11 +241,6 @@ def _constrain(x: jax.Array, tiling: TokenTiling, *axes: tuple[str, ...] | None)
     if not tiling.example_axes and not tiling.word_axes:
         return x
     return lax.with_sharding_constraint(x, PartitionSpec(*axes))
-
-
-def _make_zeros(shape: tuple[int, ...], dtype: Any, *, like: Any) -> jax.Array:
-    """Zeros that vary along the same axes of a `shard_map` as some arrays, as the carry of a scan must."""
-    return jnp.broadcast_to(sum(jnp.zeros_like(x, dtype, shape=()) for x in like), shape)
 
 
 def _split_tokens(x: jax.Array, tiling: TokenTiling) -> jax.Array:

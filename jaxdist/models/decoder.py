@@ -238,9 +238,24 @@ def _shard_rows(x: jax.Array) -> jax.Array:
     return jax.lax.with_sharding_constraint(x, PartitionSpec(tuple(axes), *rest))
 
 
-@jax.custom_vjp
+def vary_alike(*arrays: jax.Array) -> list[jax.Array]:
+    """Lets arrays vary along the same axes of a `shard_map`, as custom derivatives and carries require."""
+    own_axes = [jax.typeof(x).manual_axis_type.varying for x in arrays]
+    all_axes = frozenset().union(*own_axes)
+    return [
+        jax.lax.pcast(x, tuple(sorted(all_axes - axes)), to="varying") if all_axes - axes else x
+        for x, axes in zip(arrays, own_axes, strict=True)
+    ]
+
+
 def logits(x: jax.Array, embedding: jax.Array) -> jax.Array:
-    """`x @ embedding.T` in float32 or wider.
+    """`x @ embedding.T` in float32 or wider."""
+    return _logits(*vary_alike(x, embedding))
+
+
+@jax.custom_vjp
+def _logits(x: jax.Array, embedding: jax.Array) -> jax.Array:
+    """The product, with a derivative in the dtype of its factors.
 
     JAX's own derivative would multiply a float32 cotangent with 16-bit matrices, in float32: twice the time
     on a GPU.
@@ -250,7 +265,7 @@ def logits(x: jax.Array, embedding: jax.Array) -> jax.Array:
 
 
 def _logits_forward(x: jax.Array, embedding: jax.Array) -> tuple[jax.Array, Any]:
-    return logits(x, embedding), (x, embedding)
+    return _logits(x, embedding), (x, embedding)
 
 
 def _logits_backward(saved: Any, cotangent: jax.Array) -> tuple[jax.Array, jax.Array]:
@@ -260,4 +275,4 @@ def _logits_backward(saved: Any, cotangent: jax.Array) -> tuple[jax.Array, jax.A
     return of_x, jnp.einsum("btv,btd->vd", narrow, x)
 
 
-logits.defvjp(_logits_forward, _logits_backward)
+_logits.defvjp(_logits_forward, _logits_backward)

@@ -56,7 +56,7 @@ def make_mesh(**axes):
         (None, 8, {"worker": 1}),
         (3 * WORDS, 8, {"fsdp": 2, "model": 2}),
         (None, 8, {"fsdp": 2, "model": 2}),
-        (3 * WORDS, 7, {"examples": 4}),
+        (3 * WORDS, 7, {"data": 4}),
     ],
 )
 def test_the_sum_and_its_gradients_equal_those_of_numpy(tile_size, rows, axes):
@@ -67,6 +67,53 @@ def test_the_sum_and_its_gradients_equal_those_of_numpy(tile_size, rows, axes):
         alone = jax.jit(total)(*arguments)
     expected = compute_in_float64(*arguments)
     assert_close([alone, value, *gradients], [expected[0], *expected])
+
+
+def sum_each_token(states, embedding, labels, weights, *, tile_size):
+    return (weights * tiled_cross_entropy(states, embedding, labels, tile_size=tile_size)).sum()
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("axes", ["explicit", "manual"])
+@pytest.mark.parametrize("tile_size", [None, 3 * WORDS])
+@pytest.mark.parametrize("function", [tiled_cross_entropy_sum, sum_each_token])
+def test_both_losses_work_on_explicit_axes_and_in_a_shard_map(function, tile_size, axes):
+    total = partial(function, tile_size=tile_size)
+    arguments = STATES, EMBEDDING, LABELS, np.float32(MASK)
+    specs = jax.P("data"), jax.P(), jax.P("data"), jax.P("data")
+
+    @jax.shard_map(in_specs=specs, out_specs=jax.P())
+    def by_shards(*shards):
+        return jax.lax.psum(total(*shards), "data")
+
+    with jax.set_mesh(jax.make_mesh((4,), ("data",), devices=jax.devices()[:4])):
+        differentiate = jax.value_and_grad(total if axes == "explicit" else by_shards, (0, 1))
+        value, gradients = jax.jit(differentiate)(*jax.device_put(arguments, specs))
+    assert_close([value, *gradients], compute_in_float64(*arguments)[:3])
+
+
+@pytest.mark.medium
+def test_outside_a_trainer_the_devices_share_the_tokens_along_an_axis_of_any_name():
+    def count_flops(devices):
+        gradient = jax.grad(partial(tiled_cross_entropy_sum, tile_size=5 * WORDS), (0, 1))
+        with jax.set_mesh(make_mesh(data=devices)):
+            states, labels = jax.device_put((STATES, LABELS), jax.P("data"))
+            return jd.audit.inspect(jax.jit(gradient).lower(states, EMBEDDING, labels)).flops
+
+    assert count_flops(4) < 0.3 * count_flops(1)
+
+
+@pytest.mark.medium
+def test_rows_that_the_devices_of_a_worker_do_not_divide_are_padded():
+    def loss_fn(embedding, batch):
+        return tiled_cross_entropy_sum(batch[0], embedding, *batch[1:], tile_size=3 * WORDS)
+
+    mesh = make_mesh(worker=1, examples=4)
+    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss_fn, workers=1, mesh=mesh)
+    batch = STATES[:7], LABELS[:7], MASK[:7]
+    state, _ = trainer.step(trainer.init(EMBEDDING), [x[None] for x in batch])
+    expected = compute_in_float64(batch[0], EMBEDDING, *batch[1:])[2]
+    assert_close([EMBEDDING - trainer.readout(state)], [expected])
 
 
 @pytest.mark.medium

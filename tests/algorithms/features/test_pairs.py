@@ -127,7 +127,7 @@ ROWS = {
     "joint not_joint": "joint",
     "algorithm inner others loss_fn task workers seed steps execution execute as_optax rebuild": "",
     "readout_period waits_for_server round_steps aggregate shard_shared is_site is_builtin": "",
-    "allow reproducible overlap compiler_options bucket_bytes steps_per_call resident": "",
+    "allow reproducible overlap compiler_options bucket_bytes memory_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
     "peak_flops callbacks evaluate_workers": "",
     "save_every keep stop plateau": "",

@@ -36,6 +36,11 @@ def test_the_workers_of_a_device_share_its_memory(workers, options, expected, se
     assert jd.Execution(**options).choose_memory_bytes(mesh, workers) == expected * GIB
 
 
+def test_a_size_that_is_no_integer_is_rejected():
+    with pytest.raises(jd.Refused, match=r"memory_bytes=8000000000.0.*8 \* 2\*\*30"):
+        jd.execute(jd.all_reduce(optax.sgd(0.1)), squared_error, memory_bytes=8e9)
+
+
 def test_a_loss_outside_a_trainer_has_the_memory_of_the_first_device(set_limit):
     assert memory.get_bytes() == memory.DEFAULT_BYTES
     set_limit(60 * GIB)
