@@ -98,7 +98,7 @@ def _compute_losses(
 
 
 def call_on_any_mesh(
-    function: Callable[..., jax.Array], result_spec: PartitionSpec, *arrays: jax.Array
+    function: Callable[..., Any], result_spec: PartitionSpec, *arrays: jax.Array
 ) -> jax.Array:
     """Calls a function that is written for automatic axes, also under explicit ones and in a `shard_map`."""
     explicit_axes = jax.sharding.get_abstract_mesh().explicit_axes
