@@ -21,6 +21,7 @@ from jaxdist.models import decoder
 from jaxdist.models.cpu_attention import is_on_one_cpu
 from jaxdist.utils.arguments import check_count
 from jaxdist.worker import memory
+from jaxdist.worker.devices import vary_alike
 from jaxdist.worker.shapes import ceil_div
 
 # The memory of a worker for each logit of a tile. A logit and its derivative take 6 to 8 of these bytes.
@@ -104,7 +105,7 @@ def call_on_any_mesh(
     explicit_axes = jax.sharding.get_abstract_mesh().explicit_axes
     if explicit_axes:
         function = jax.sharding.auto_axes(function, axes=explicit_axes, out_sharding=result_spec)
-    return function(*decoder.vary_alike(*arrays))
+    return function(*vary_alike(*arrays))
 
 
 def check_shapes(states: jax.Array, embedding: jax.Array, labels: jax.Array) -> None:

@@ -16,6 +16,7 @@ from jaxdist.models.attention import Attention, attend
 from jaxdist.models.fold_vmap import fold_forward
 from jaxdist.models.xla_attention import attend_by_xla
 from jaxdist.worker import layout
+from jaxdist.worker.devices import vary_alike
 
 RematPolicy = Literal["nothing", "dots"] | Callable[..., Any]
 # The products with batch dimensions are those of the attention, whose scores grow with the length squared.
@@ -236,16 +237,6 @@ def _shard_rows(x: jax.Array) -> jax.Array:
         return x
     rest = (PartitionSpec.UNCONSTRAINED,) * (x.ndim - 1)
     return jax.lax.with_sharding_constraint(x, PartitionSpec(tuple(axes), *rest))
-
-
-def vary_alike(*arrays: jax.Array) -> list[jax.Array]:
-    """Lets arrays vary along the same axes of a `shard_map`, as custom derivatives and carries require."""
-    own_axes = [jax.typeof(x).manual_axis_type.varying for x in arrays]
-    all_axes = frozenset().union(*own_axes)
-    return [
-        jax.lax.pcast(x, tuple(sorted(all_axes - axes)), to="varying") if all_axes - axes else x
-        for x, axes in zip(arrays, own_axes, strict=True)
-    ]
 
 
 def logits(x: jax.Array, embedding: jax.Array) -> jax.Array:

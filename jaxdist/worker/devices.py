@@ -177,3 +177,13 @@ def reduce_scatter(x: jax.Array, axis: int) -> jax.Array:
         lax.psum_scatter, axis_name=current().axis, scatter_dimension=axis, tiled=True
     )
     return shard_by_shard(scatter, x, whole=axis)
+
+
+def vary_alike(*arrays: jax.Array) -> list[jax.Array]:
+    """Lets arrays vary along the same axes of a `shard_map`, as custom derivatives and carries require."""
+    own_axes = [jax.typeof(x).manual_axis_type.varying for x in arrays]
+    all_axes = frozenset().union(*own_axes)
+    return [
+        lax.pcast(x, tuple(sorted(all_axes - axes)), to="varying") if all_axes - axes else x
+        for x, axes in zip(arrays, own_axes, strict=True)
+    ]
