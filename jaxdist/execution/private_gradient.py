@@ -27,9 +27,8 @@ from jaxdist.worker.shapes import ceil_div
 # The most examples, and bytes of their gradients, that a device has at once. A CPU keeps them in cache.
 CPU_LIMITS = (16, 2**22)
 ACCELERATOR_EXAMPLES = 1024
-GRADIENT_SHARE = (
-    4  # On an accelerator, the gradients take at most this fraction of a worker's memory.
-)
+# On an accelerator, a worker's memory is at least so many times that of the gradients.
+GRADIENT_SHARE = 4
 
 NON_FINITE = "non_finite_gradients"  # The share of examples whose gradient is not finite.
 CLIPPED = "clipped_share"  # The metric with the share of clipped examples.
