@@ -1,6 +1,7 @@
 """Evaluates a jaxpr on arrays whose dtype is wider than its types say, and rounds them as late as it can."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, compress
 from typing import Any, NamedTuple
 
 import jax
@@ -10,8 +11,16 @@ from jax import lax
 from jaxdist.jaxprs import Atom, Jaxpr, JaxprEqn, get_array_type
 from jaxdist.jaxprs.bodies import PLAIN_CALLS, can_replace_bodies, run_with_bodies
 from jaxdist.jaxprs.editing import run_equation
-from jaxdist.jaxprs.table import OF_ANY_DTYPE, PLACEMENTS, count_scan_operands, get_primitive_name
+from jaxdist.jaxprs.table import (
+    KERNELS,
+    OF_ANY_DTYPE,
+    PLACEMENTS,
+    count_scan_operands,
+    get_primitive_name,
+)
 from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs, walk_equations
+
+_PRODUCTS = ("dot_general", "ragged_dot", "conv_general_dilated", *KERNELS)
 
 
 class Value(NamedTuple):
@@ -30,26 +39,41 @@ class Value(NamedTuple):
     is_table: bool = False
 
 
-def run_wide(program: Jaxpr, arguments: Sequence[Value]) -> list[Value]:
-    """The results of a jaxpr.
+def run_wide(
+    program: Jaxpr, arguments: Sequence[Value], *, multiplied: Iterable[Atom] = ()
+) -> list[Value]:
+    """The results of a jaxpr, of which the caller passes `multiplied` on to a matrix product.
 
-    A wide array stays wide until it meets an array that is neither wide nor constant. Single numbers are
-    never rounded to 16 bits, so that a sum neither overflows nor loses its last terms.
+    A wide array stays wide until it meets an array that is neither wide nor constant, and also then if no
+    matrix product follows, as for a target. A difference is rounded only after it is taken. Single numbers
+    are never rounded to 16 bits, so that a sum neither overflows nor loses its last terms.
 
     >>> program = jax.make_jaxpr(lambda x: (x - 256).astype(jnp.float32))(jnp.bfloat16(0))
     >>> run_wide(program, [Value(jnp.float32(257), is_wide=True)])[0].array.item()
     1.0
     """
+    early = _find_sources_of_products(program, multiplied)
 
     def apply(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
         name = get_primitive_name(equation)
         has_wide_operand = any(x.is_wide for x in operands)
-        if can_replace_bodies(equation) and (has_wide_operand or _returns_narrow_number(equation)):
-            return _enter(equation, operands)
-        if name == "convert_element_type" and (has_wide_operand or _narrows_number(equation)):
+        are_early = [id(x) in early for x in equation.outvars]
+        is_late = not any(are_early)
+        if can_replace_bodies(equation) and (
+            has_wide_operand or _returns_narrow_number(equation) or _calls_narrowing(equation)
+        ):
+            return _enter(equation, operands, are_early)
+        if name == "convert_element_type" and (
+            has_wide_operand
+            or _narrows_number(equation)
+            or (is_late and _narrows_integers(equation))
+        ):
             return [_convert(equation, operands[0])]
-        if has_wide_operand and _stays_wide(equation, operands):
+        if has_wide_operand and _stays_wide(equation, operands, is_late=is_late):
             return _apply_widely(equation, operands)
+        if name == "sub" and _has_wide_array(equation, operands):
+            (difference,) = _apply_widely(equation, operands)
+            return [Value(round_to(difference, equation.outvars[0]))]
 
         results = run_equation(
             program, equation, [*map(round_to, operands, equation.invars, strict=True)]
@@ -58,6 +82,21 @@ def run_wide(program: Jaxpr, arguments: Sequence[Value]) -> list[Value]:
         return [Value(x, is_constant=is_constant) for x in results]
 
     return interpret(program, arguments, apply, lambda x, _: Value(x, is_constant=True))
+
+
+def _find_sources_of_products(program: Jaxpr, multiplied: Iterable[Atom]) -> set[int]:
+    """The ids of the values on which a matrix product or a convolution depends."""
+    sources = set(map(id, multiplied))
+    for equation in reversed(program.eqns):
+        is_source = any(id(x) in sources for x in equation.outvars)
+        if is_source or _has_product(equation):
+            sources.update(map(id, equation.invars))
+    return sources
+
+
+def _has_product(equation: JaxprEqn) -> bool:
+    nested = (x for body in list_nested_jaxprs(equation) for x in walk_equations(body))
+    return any(get_primitive_name(x).startswith(_PRODUCTS) for x in chain([equation], nested))
 
 
 def round_to(value: Value, atom: Atom) -> Any:
@@ -80,9 +119,23 @@ def _narrows_number(equation: JaxprEqn) -> bool:
     return operand.size == 1 and not operand.weak_type and operand.dtype.itemsize >= 4
 
 
+def _narrows_integers(equation: JaxprEqn) -> bool:
+    if get_primitive_name(equation) != "convert_element_type" or not _is_half(equation.outvars[0]):
+        return False
+    operand = get_array_type(equation.invars[0])
+    return operand.dtype in (jnp.int32, jnp.int64) and not operand.weak_type
+
+
 def has_narrow_number(program: Jaxpr) -> bool:
-    """Whether a jaxpr rounds a single number to 16 bits."""
-    return any(map(_narrows_number, walk_equations(program, _is_call)))
+    """Whether a jaxpr rounds a single number, or integers, to 16 bits."""
+    equations = walk_equations(program, _is_call)
+    return any(_narrows_number(x) or _narrows_integers(x) for x in equations)
+
+
+def _calls_narrowing(equation: JaxprEqn) -> bool:
+    return _is_call(equation) and any(
+        map(_narrows_integers, walk_equations(list_nested_jaxprs(equation)[0], _is_call))
+    )
 
 
 def _is_call(equation: JaxprEqn) -> bool:
@@ -120,7 +173,12 @@ def _list_promoted(equation: JaxprEqn, operands: Sequence[Value]) -> list[int]:
     return [i for i, dtype in enumerate(dtypes) if dtype == narrow]
 
 
-def _stays_wide(equation: JaxprEqn, operands: Sequence[Value]) -> bool:
+def _has_wide_array(equation: JaxprEqn, operands: Sequence[Value]) -> bool:
+    pairs = zip(operands, equation.invars, strict=True)
+    return any(x.is_wide and not _is_number(atom) for x, atom in pairs)
+
+
+def _stays_wide(equation: JaxprEqn, operands: Sequence[Value], *, is_late: bool) -> bool:
     name = get_primitive_name(equation)
     promoted = _list_promoted(equation, operands)
     dtype = get_array_type(equation.invars[promoted[0]]).dtype
@@ -134,11 +192,8 @@ def _stays_wide(equation: JaxprEqn, operands: Sequence[Value]) -> bool:
         return is_alone and len(promoted) == 2 and any(x.is_table for x in operands)
     is_number = all(map(_is_number, equation.invars))
     # An array does not become wide by meeting a number.
-    has_wide_array = any(
-        x.is_wide and not _is_number(atom)
-        for x, atom in zip(operands, equation.invars, strict=True)
-    )
-    is_kept = is_number or (is_alone and (has_wide_array or len(promoted) == 1))
+    is_spread = _has_wide_array(equation, operands) or len(promoted) == 1
+    is_kept = is_number or ((is_alone or is_late) and is_spread)
     return is_kept and name in OF_ANY_DTYPE | PLACEMENTS
 
 
@@ -166,7 +221,7 @@ def _apply_widely(equation: JaxprEqn, operands: Sequence[Value]) -> list[Value]:
     return values
 
 
-def _enter(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
+def _enter(equation: JaxprEqn, operands: list[Value], are_early: list[bool]) -> list[Value]:
     """Passes wide operands into the bodies. Only a call can also return wide results."""
     name = get_primitive_name(equation)
     is_call = _is_call(equation)
@@ -178,7 +233,10 @@ def _enter(equation: JaxprEqn, operands: list[Value]) -> list[Value]:
     described: list[Value] = []
 
     def run_body(_: int, body: Jaxpr, arrays: Sequence[Any], extras: Any) -> Any:
-        results = run_wide(body, [*map(_with_array, inputs, arrays, strict=True)])
+        # The next turn of a loop may multiply its results.
+        multiplied = body.outvars if name == "scan" else compress(body.outvars, are_early)
+        values = [*map(_with_array, inputs, arrays, strict=True)]
+        results = run_wide(body, values, multiplied=multiplied)
         described[:] = results
         if is_call:
             return [x.array for x in results], {}

@@ -2,8 +2,9 @@
 
 In bfloat16, the times of a diffusion model are off by up to 2, and `1 - alphas[t]` is zero for the first
 levels of its schedule. So what a loss computes from the batch, tables and constants alone stays in their
-dtype, and is rounded where it meets other values. The loss still sees only `compute_dtype`: an array in
-float32 would promote all activations after it, or fail in a convolution.
+dtype, and is rounded where it enters the model. A target, which meets only the outputs, is never rounded. The
+loss still sees only `compute_dtype`: an array in float32 would promote all activations after it, or fail in a
+convolution.
 """
 
 from collections.abc import Callable, Collection
