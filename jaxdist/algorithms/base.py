@@ -156,6 +156,7 @@ class Features(NamedTuple):
       readout_period: `Algorithm.readout` changes only after multiples of this many steps.
       waits_for_server: whether workers wait for an outer step of `jd.asynchronous_local`.
       round_steps: the length of a round. Within one, `trainer.readout` aggregates the workers' models.
+      is_always_open: whether a round is open after every step, because those of its fragments overlap.
       aggregate: `aggregate(delta, step)` -> the aggregate of the workers' model deltas within a round. None
         means their mean, or with `is_robust` their median.
       shard_shared: `shard_shared(state, cut)` -> the shapes of one worker's shard of `shared`, on which
@@ -178,6 +179,11 @@ class Features(NamedTuple):
     shard_shared: Callable[[State, Cut], PyTree | None] | None = None
     is_site: bool = False
     is_builtin: bool = False
+    is_always_open: bool = False
+
+    def is_round_open(self, step: Any) -> Any:
+        """Whether the global model lacks steps that the workers have taken."""
+        return (step % self.round_steps != 0) | (self.is_always_open and self.round_steps > 1)
 
 
 REPLACED = (

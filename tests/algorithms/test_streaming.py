@@ -62,7 +62,7 @@ def test_an_outer_optimizer_sees_the_names_of_the_parameters(name):
         state = trainer.init(start)
         for _ in range(4):
             state, _ = trainer.step(state, np.arange(2, dtype=np.float32))
-        ends.append(trainer.readout(state))
+        ends.append(trainer.programs.readout(state))
     np.testing.assert_array_equal(ends[1]["bias"], start["bias"])
     np.testing.assert_allclose(ends[1]["w"], ends[0]["w"], rtol=1e-6)
 

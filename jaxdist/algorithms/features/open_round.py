@@ -31,7 +31,7 @@ def add_open_round(algorithm: Algorithm, params: Params, state: State) -> Params
     def add_progress(params: Params) -> Params:
         return jax.tree.map(subtract, params, _aggregate_deltas(algorithm, state))
 
-    is_open = state.step % features.round_steps != 0
+    is_open = features.is_round_open(state.step)
     return lax.cond(is_open, add_progress, lambda params: params, params)
 
 

@@ -157,8 +157,9 @@ def streaming_diloco(
     Communication:
       One all-reduce every period / F steps, of one fragment's model delta in at least float32: about
       size(params) / F bytes for float32 parameters. With a compressor, its payload instead, as in
-      `all_reduce`. The readout is z after whole periods, and otherwise the workers' mean: one all-reduce.
-      The workers shard the shared state as in `diloco`, unless `overlap=True` hides a delayed exchange.
+      `all_reduce`. Some fragment of z always lacks steps, so the readout is the workers' mean, which costs
+      one all-reduce. The workers shard the shared state as in `diloco`, unless `overlap=True` hides a delayed
+      exchange.
 
     Example:
       >>> import jaxdist as jd
@@ -292,6 +293,7 @@ def _streaming(
         features=Features(
             readout_period=turns.spacing,
             round_steps=turns.period,
+            is_always_open=turns.fragments > 1 or turns.delay > 0,
             is_builtin=True,
             shard_shared=partial(_shard_shared, outer, fragments) if compressor is None else None,
         ),

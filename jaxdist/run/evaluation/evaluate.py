@@ -114,7 +114,7 @@ class Evaluator:
 
         A periodic evaluation measures the global model instead, which crosses no link between the workers.
         """
-        is_within_round = step % self._trainer.algorithm.features.round_steps != 0
+        is_within_round = self._trainer.algorithm.features.is_round_open(step)
         return is_within_round and (is_last or self.due(step, last=False) is None)
 
     @cached_property

@@ -55,10 +55,20 @@ def test_the_readout_is_the_mean_within_a_round_and_the_global_model_after_it(al
 
         points = trainer.gradient_at(state)
         for name, x in trainer.readout(state).items():
-            if step % 4:
+            if step % 4 or algorithm.name == "streaming_diloco":
                 np.testing.assert_allclose(x, points[name].mean(0), rtol=1e-6)
             else:
                 np.testing.assert_array_equal(x, global_model[name])
+
+
+@pytest.mark.medium
+def test_the_model_of_a_run_with_fragments_has_every_step(tmp_path, standard_promotion):
+    stream = jd.data.Stream(np.ones((4, 1), np.float32), [range(4)], batch_size=1, seed=0)
+    task = jd.tasks.Task(lambda key: [jnp.zeros(())] * 2, lambda w, x: -sum(w) * x.mean(), stream)
+    algorithm = jd.streaming_diloco(SGD, optax.sgd(1.0), period=4, fragments=2)
+    experiment = jd.Experiment(algorithm=algorithm, task=task, steps=4, workers=1)
+    assert jd.train(experiment, tmp_path, verbose=False).model == [1, 1]
+    assert jax.tree.leaves(jd.load_model(tmp_path).params) == [1, 1]
 
 
 DILOCO = jd.diloco(SGD, OUTER, period=4)

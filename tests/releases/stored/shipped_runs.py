@@ -38,12 +38,14 @@ class Shipped(NamedTuple):
       release: the commit that has trained it.
       then: its config and its flags.
       now: the same for today. With `edits`, the config is the run's own after these replacements.
+      changed: the beginnings of the metrics whose last values the changelog lists as changed.
     """
 
     release: str
     then: str
     now: str
     edits: tuple[tuple[str, str], ...] = ()
+    changed: tuple[str, ...] = ()
 
 
 RUNS = {
@@ -52,6 +54,7 @@ RUNS = {
         "digits_streaming_diloco.py --workers 2 --steps 240",
         "digits_streaming_diloco.py --workers 2 --steps 240",
         edits=(("overlap=overlap", "execution=jd.Execution(overlap=overlap)"),),
+        changed=("test/", "consensus"),
     ),
     "compressed": Shipped(
         "357d14c",

@@ -96,7 +96,8 @@ def test_an_updated_config_evaluates_exports_and_resumes(name):
     then = json.loads(Path(f"{name}.jsonl").read_text("utf-8"))
     last = lines(name)[-1]
     shared = (then.keys() & last.keys()) - {*MEASURED, "bytes_sent"}
-    assert {"step", "loss"} < shared
+    shared = {name for name in shared if not name.startswith(run.changed)}
+    assert {"step", "loss"} <= shared
     assert_same({key: then[key] for key in shared}, last)
     shell("eval", name)
 

@@ -108,7 +108,7 @@ def test_one_launch_keeps_the_local_progress(delay):
     state = trainer.init({k: jnp.zeros(x) for k, x in SHAPES.items()})
     for step in range(STEPS):
         state, _ = trainer.step(state, targets(step, 2))
-    assert_models([trainer.readout(state)], reference(2, delay))
+    assert_models([trainer.programs.readout(state)], reference(2, delay))
 
 
 @pytest.mark.parametrize(("delay", "blend"), [(0, 0.25), (1, 0.5), (2, None)])
@@ -195,6 +195,10 @@ def test_the_ema_and_the_statistics_of_sites_are_those_of_one_launch(tmp_path):
     results = joint_jobs.together(
         *(partial(train, tmp_path, made, i, route="exchange") for i in range(2))
     )
+    # Like the sites, the launch ends with its global model.
+    plain = streaming(2, merge="progress")
+    plain = plain._replace(features=plain.features._replace(is_always_open=False))
+    made = dataclasses.replace(made, algorithm=jd.averaged(plain, decay=0.5))
     assert_models(results, jd.train(made, tmp_path / "alone", log=lambda line: None).params)
 
 

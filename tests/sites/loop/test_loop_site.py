@@ -166,7 +166,8 @@ def test_a_streaming_loop_and_a_run_equal_one_launch(tmp_path):
         lambda: loop(site_in(root, 0, streaming(), sites=2, steps=8)),
         lambda: run(root, 1, streaming(INNER), steps=8),
     ):
-        jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5), params, trainer.readout(state))
+        global_model = trainer.programs.readout(state)
+        jax.tree.map(partial(np.testing.assert_allclose, rtol=1e-5), params, global_model)
 
 
 @pytest.mark.parametrize("kind", [AxisType.Auto, AxisType.Explicit])
