@@ -1,7 +1,9 @@
 """Writes of NNX and constraints of Keras change the weights as they do in these libraries."""
 
 import os
+from functools import partial
 
+import cases
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -150,17 +152,49 @@ def test_a_constraint_of_keras_is_applied_after_each_update(keras, form):
     np.testing.assert_allclose(trained["weights"][0], expected["weights"][0], atol=1e-6)
 
 
+OUTER = optax.sgd(1.0, momentum=0.9)
+DILOCO = jd.diloco(OPTIMIZER, OUTER, period=1)
+FRAGMENTS = partial(jd.streaming_diloco, OPTIMIZER, OUTER, period=2, fragments=2)
+WITH_MOMENTUM = {
+    "diloco": (DILOCO, {}),
+    "ema": (jd.averaged(DILOCO, decay=0.0), {}),
+    "personal": (DILOCO, {"personal": "weights/1"}),
+    "median": (jd.diloco(OPTIMIZER, OUTER, period=1, reducer=jd.robust.median()), {}),
+    "dropouts": (jd.faulty(DILOCO, jd.faults.workers_lost([1], start=1)), {}),
+    "fragments": (FRAGMENTS(), {}),
+    "delayed fragments": (FRAGMENTS(delay=1, blend=0.5), {"mesh": mesh_of(2)}),
+    "sampled clients": (jd.federated(OPTIMIZER, OUTER, local_steps=1, clients_per_round=1), {}),
+    "private": (jd.federated(jd.privacy.clipped(OPTIMIZER, norm=9), OUTER, local_steps=1), {}),
+}
+
+
 @pytest.mark.medium
 @pytest.mark.interop
-@pytest.mark.parametrize("has_ema", [False, True])
-def test_the_global_model_of_diloco_keeps_a_constraint_despite_its_momentum(keras, has_ema):
+@pytest.mark.parametrize("name", cases.sample(WITH_MOMENTUM, ["diloco", "fragments", "ema"]))
+def test_a_global_model_keeps_a_constraint_despite_its_momentum(keras, name):
     layers = make_constrained(keras)
-    algorithm = jd.diloco(OPTIMIZER, optax.sgd(1.0, momentum=0.9), period=1)
-    if has_ema:
-        algorithm = jd.averaged(algorithm, decay=0.0)
-    model = read_variables(layers)
-    trained, _ = train(algorithm, make_keras_loss(layers), model, mutable="state", **LANES)
-    assert trained["weights"][0].min() == pytest.approx(0, abs=1e-7)
+    algorithm, options = WITH_MOMENTUM[name]
+    options = {"workers": 2, "mesh": mesh_of(1)} | options
+    trainer = jd.execute(algorithm, make_keras_loss(layers), mutable="state", **options)
+    state = trainer.init(read_variables(layers))
+    least = []
+    for _ in range(6):
+        state, _ = trainer.step(state, X.reshape(2, 4, 3))
+        least.append(jax.tree.leaves(trainer.programs.readout(state))[0].min())
+    assert min(least) == pytest.approx(0, abs=1e-7)
+
+
+@pytest.mark.interop
+def test_sites_reject_a_constraint_that_their_momentum_would_break(keras, tmp_path):
+    layers = make_constrained(keras)
+    stream = jd.data.Stream(X, [range(4), range(4, 8)], batch_size=2, seed=0)
+    task = jd.tasks.Task(
+        lambda key: read_variables(layers), make_keras_loss(layers), stream, mutable="state"
+    )
+    joint = jd.Joint(tmp_path / "shared", site=0, sites=2)
+    experiment = jd.Experiment(algorithm=DILOCO, task=task, steps=2, workers=2, joint=joint)
+    with pytest.raises(jd.Refused, match=r"sites do not project.*outer=optax.sgd\(1.0\)"):
+        jd.train(experiment, tmp_path / "run", verbose=False)
 
 
 @pytest.mark.interop

@@ -1,5 +1,6 @@
 """Puts parameters that the caller has changed between two steps into the state of an algorithm."""
 
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -19,6 +20,7 @@ from jaxdist.algorithms.local_updates import outer_shards, privacy
 from jaxdist.algorithms.periodic import when
 from jaxdist.algorithms.synchronous.sharded_matrices import MatricesLocal
 from jaxdist.communication import reduction
+from jaxdist.errors import Refused
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.worker import devices
 from jaxdist.worker.precision import upcast
@@ -67,6 +69,63 @@ def move_to_params(algorithm: Algorithm, state: State, params: Params) -> State:
     new = _move_params(algorithm, new, params)
     new = _correct_ema(algorithm, state, new)
     return _match_varying(new, state)
+
+
+def project_params(
+    algorithm: Algorithm, state: State, project: Callable[[Params], Params]
+) -> State:
+    """Applies constraints to this worker's parameters, and to the global model after an outer step."""
+    new = _project_global_model(algorithm, state, project)
+    new = _move_params(algorithm, new, project(algorithm.gradient_at(new)))
+    new = _correct_ema(algorithm, state, new)
+    return _match_varying(new, state)
+
+
+def _project_global_model(
+    algorithm: Algorithm, state: State, project: Callable[[Params], Params]
+) -> State:
+    """This reads only shared values, so it bypasses neither an aggregator nor the noise of privacy."""
+    read = algorithm.restart_at or algorithm.readout
+    if not sends_nothing(read, state):
+        return state
+    model = dict(jax.tree.leaves_with_path(read(state)))
+    own, structure = jax.tree.flatten_with_path(algorithm.gradient_at(state))
+    point = dict(own)
+    shards = [*model.values()]
+    if not _contains_arrays(state.shared, shards) or _contains_arrays(
+        state.shared, [*point.values()]
+    ):
+        return state
+    if algorithm.features.is_site:
+        _check_site(state)
+        return state
+
+    def project_shards(shards: list[jax.Array]) -> list[jax.Array]:
+        whole = outer_shards.gather_like(shards, [point[path] for path in model])
+        arrays = point | dict(zip(model, whole, strict=True))  # It lacks the personal arrays.
+        arrays = dict(jax.tree.leaves_with_path(project(structure.unflatten(arrays.values()))))
+        projected = outer_shards.shard_like([arrays[path] for path in model], shards)
+        return _match_varying(projected, shards)
+
+    new_shards = when(state.step % algorithm.features.readout_period == 0, project_shards, shards)
+    return _replace_shared(state, shards, new_shards)
+
+
+def _check_site(state: State) -> None:
+    """Sites take their outer step outside of the program that knows the constraints."""
+    nodes = jax.tree.leaves(state.shared, lambda x: hasattr(x, "outer"))
+    outer_states = jax.tree.leaves([getattr(x, "outer", ()) for x in nodes])
+    if any(x.ndim for x in outer_states):
+        raise Refused(
+            "the model has a constraint of Keras, which the momentum of the outer optimizer would break, "
+            "because sites do not project their global model; write outer=optax.sgd(1.0), or remove the "
+            "constraint from the layer and chain it to both optimizers"
+        )
+
+
+def _replace_shared(state: State, old: list[jax.Array], new: list[jax.Array]) -> State:
+    replacements = dict(zip(map(id, old), new, strict=True))
+    return state._replace(shared=jax.tree.map(lambda x: replacements.get(id(x), x), state.shared))
 
 
 def with_common_start(
@@ -164,8 +223,7 @@ def _move_global_model(algorithm: Algorithm, state: State, params: Params) -> St
         return when((drifted_workers == 0) & (changed_workers > 0), move, model)
 
     new_model = when(state.step % rounds.period == 0, move_if_changed, model)
-    replacements = dict(zip(map(id, model), new_model, strict=True))
-    return state._replace(shared=jax.tree.map(lambda x: replacements.get(id(x), x), state.shared))
+    return _replace_shared(state, model, new_model)
 
 
 def _is_rounded(x: jax.Array, exact: jax.Array) -> jax.Array:

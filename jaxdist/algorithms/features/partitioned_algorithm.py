@@ -21,7 +21,7 @@ from jaxdist.adapter.split_model import (
 from jaxdist.algorithms import resize_rules
 from jaxdist.algorithms.base import Algorithm, BytesOfModel, MeanUpdate, OuterStep, State
 from jaxdist.algorithms.features import aggregates, lags
-from jaxdist.algorithms.features.changed_params import holds_params, move_to_params
+from jaxdist.algorithms.features.changed_params import holds_params, move_to_params, project_params
 from jaxdist.algorithms.features.loss_scale import get_loss_scale, with_loss_scale
 from jaxdist.algorithms.features.partition import (
     LocalEntries,
@@ -108,23 +108,22 @@ def _make_changing_update(algorithm: Algorithm, untrained: Untrained) -> Callabl
         project: Callable[[Params], Params] | None = None,
         **extra_args: Any,
     ) -> State:
+        if write is not None or project is not None:
+            _check_holds_params(algorithm, state)
         if write is not None:  # It is local progress, because sites have to keep one global model.
-            state = _change_params(without_rounds, state, write)
+            state = move_to_params(without_rounds, state, write(algorithm.gradient_at(state)))
         state = step(grads, state, **extra_args)
-        if project is not None:
-            state = _change_params(algorithm, state, project)
-        return state
+        return state if project is None else project_params(algorithm, state, project)
 
     return mean_update._replace(step=update) if mean_update else update
 
 
-def _change_params(algorithm: Algorithm, state: State, change: Callable[[Params], Params]) -> State:
+def _check_holds_params(algorithm: Algorithm, state: State) -> None:
     if not holds_params(algorithm, state):
         raise Refused(
             f"the model changes its own weights, by a write or a constraint, but {algorithm.name} computes "
             "them from its state: expected an algorithm that stores them, such as jd.all_reduce or jd.diloco"
         )
-    return move_to_params(algorithm, state, change(algorithm.gradient_at(state)))
 
 
 def _add_untrained(state: State, model: SplitModel, *, average: bool, has_ema: bool) -> State:
