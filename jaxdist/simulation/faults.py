@@ -166,6 +166,17 @@ def refuse_away(reason: str, cure: str) -> None:
         )
 
 
+def refuse_gone() -> None:
+    """Raises an error if workers never come back; for algorithms whose corrections sum to zero."""
+    now = current()
+    if now.gone:
+        raise Refused(
+            f"the workers {sorted(now.gone)} never come back, and their last gradients would stay in the "
+            f"corrections of {now.method or 'this algorithm'} for good; give a stop to "
+            "jd.faults.workers_lost, remove them with jd.resize, or write jd.gossip(optimizer, topology)"
+        )
+
+
 def refuse_any(reason: str, cure: str) -> None:
     """Raises an error for any fault; for algorithms that tolerate none. Call it while tracing.
 

@@ -231,6 +231,13 @@ def test_survivors_that_never_hear_of_each_other_are_rejected():
         walk(jd.gossip(optax.sgd(0.1), chain), data, jd.faults.workers_lost([7], stop=3), 1)
 
 
+@pytest.mark.parametrize("method", [jd.gradient_tracking, jd.exact_diffusion, jd.d2, jd.extra])
+def test_corrections_reject_a_worker_that_never_comes_back(method):
+    algorithm = method(optax.sgd(0.1), jd.topology.complete(4))
+    with pytest.raises(jd.Refused, match=r"\[3\] never come back, and their last gradients"):
+        walk(algorithm, problem(4), jd.faults.workers_lost([3], start=100), 1)
+
+
 def test_faults_reject_invalid_arguments():
     for make in (jd.faults.link_loss, jd.faults.worker_loss):
         with pytest.raises(ValueError, match=r"probability=1.5 of .* write .*\(0.01, seed=0\)"):

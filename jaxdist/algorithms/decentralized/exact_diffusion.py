@@ -21,6 +21,7 @@ from jaxdist.communication import mixing
 from jaxdist.communication.mixing import compensated
 from jaxdist.communication.mixing.compensated import Sum, add_sums, scale_sum, zero_sum
 from jaxdist.errors import Refused
+from jaxdist.simulation import faults
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 
@@ -248,6 +249,7 @@ def _make_corrected_gossip(
     def update(
         grads: Params, local: ExactDiffusionLocal, t: jax.Array, *, key, **loss_args
     ) -> ExactDiffusionLocal:
+        faults.refuse_gone()
         x = local.params
         d = local.correction
         u, inner_state = updates(inner, grads, local.inner, x, **loss_args)

@@ -13,6 +13,7 @@ from jaxdist.algorithms.decentralized.topology_checks import check_columns, mess
 from jaxdist.algorithms.optax_tools.skipped_steps import may_skip, unless_skipped, was_skipped
 from jaxdist.communication import mixing
 from jaxdist.communication.mixing.compensated import Sum, add_sums, zero_sum
+from jaxdist.simulation import faults
 from jaxdist.topology import Topology
 from jaxdist.type_aliases import Params, PyTree
 from jaxdist.utils.arguments import check_choice
@@ -114,6 +115,7 @@ def gradient_tracking(
     def update(
         grads: Params, local: GradientTrackingLocal, t: jax.Array, *, key, **loss_args
     ) -> GradientTrackingLocal:
+        faults.refuse_gone()
         n = local.params
         w = local.weight
 

@@ -27,10 +27,10 @@ def faulty(algorithm: Algorithm, happens: faults.Faults) -> Algorithm:
     A worker that has dropped out takes no step: it computes and receives nothing, and its local state does
     not change. Its clock stops, and no worker waits for it. Means, votes, draws of clients and worker counts
     include only the workers that are present, and so do the mutable and personal arrays of the readout.
-    If some workers never come back, the algorithm runs as it would with the others alone. The exceptions are
-    `gradient_tracking` and `exact_diffusion`: the last gradient of such a worker stays in the corrections of
-    the others until a `jd.resize`. If all workers drop out, the state does not change. `jd.faulty` can be
-    nested: all faults apply.
+    If some workers never come back, the algorithm runs as it would with the others alone. It is then
+    rejected if its corrections would keep their last gradients: `gradient_tracking`, `exact_diffusion`, `d2`
+    and `extra`. If all workers drop out, the state does not change. `jd.faulty` can be nested: all faults
+    apply.
 
     Some algorithms let one worker store state for all others, and are rejected if workers can drop out:
     sharded_all_reduce, lbfgs, sharded servers, compressors whose second compression is split over the workers
