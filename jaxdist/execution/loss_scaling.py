@@ -25,6 +25,7 @@ from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.features.timed import Elapsed
 from jaxdist.algorithms.local_updates import privacy
 from jaxdist.algorithms.optax_tools.local_skips import skip_local_updates
+from jaxdist.errors import Refused
 from jaxdist.execution.gradient_report import norm
 from jaxdist.execution.loss.mixed_precision import LARGEST_SCALE
 from jaxdist.execution.sharding.placement import put_global
@@ -58,6 +59,16 @@ class Overflow(NamedTuple):
     is_shared: bool
     scale: jax.Array
     is_divergence: jax.Array
+
+
+def refuse_privacy(state: State, *, has_dp_sgd: bool) -> None:
+    """Rejects a private step that needs a scale. Its state has none, and still opens."""
+    if has_dp_sgd or privacy.bounds(state.shared, state.local):
+        raise Refused(
+            "the loss computes in float16, where small gradients become zero without a loss scale, and a "
+            "private training can have none, because it would depend on the data; compute in float32, or "
+            "write compute_dtype=jnp.bfloat16 and give the model that dtype"
+        )
 
 
 def add_scale(state: State, initial: float | None) -> State:

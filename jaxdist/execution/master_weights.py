@@ -13,12 +13,16 @@ from jaxdist.execution.options import Execution
 from jaxdist.type_aliases import Params
 
 
+def has_half_weights(params: Params) -> bool:
+    """Whether a split model has trained arrays in 16 bits."""
+    return any(map(_is_half, jax.tree.leaves(get_trained_part(params))))
+
+
 def make_masters(execution: Execution, params: Params) -> Params:
     """A split model, or its shapes, as the algorithm gets it."""
-    trained = get_trained_part(params)
-    if not execution.master_weights or not any(map(_is_half, jax.tree.leaves(trained))):
+    if not execution.master_weights or not has_half_weights(params):
         return params
-    masters = jax.tree.map(_widen, trained)
+    masters = jax.tree.map(_widen, get_trained_part(params))
     if not isinstance(params, SplitModel):
         return masters
     _, frozen, mutable = params.parts()

@@ -117,6 +117,8 @@ def worker_step(
     updated = legacy_keys.flip_bits(gradient.updated, key_masks)
     reduced = _reduce_gradient(spec, gradient, batch)
 
+    if spec.needs_scale:
+        loss_scaling.refuse_privacy(state, has_dp_sgd=spec.loss.is_private)
     scale = inputs.loss_scale
     overflow = None
     if scale is not None:

@@ -70,7 +70,7 @@ class StepSpec(NamedTuple):
       untrained: the arrays of the model that are not trained; they are part of the algorithm's state.
       first: the index of worker 0 among the workers of all sites that train one model.
       is_of_run: whether the metrics go into the records of a run, which hold only numbers.
-      loss_scale: the value at which a loss scale begins, if one is needed; None if there must be none.
+      loss_scale: the value at which a loss scale begins, if one is needed; None if it is turned off.
     """
 
     algorithm: Algorithm
@@ -87,10 +87,15 @@ class StepSpec(NamedTuple):
     loss_scale: float | None = None
 
     @property
-    def initial_scale(self) -> float | None:
-        """That of this step; None unless it computes in float16, as far as its loss has been traced."""
+    def needs_scale(self) -> bool:
+        """Whether the step computes in float16, as far as its loss has been traced, and a scale is wanted."""
         is_cast = resolve_precision(self.execution.compute_dtype).loss_scale is not None
-        return self.loss_scale if is_cast or self.traced.multiplies_float16 else None
+        return self.loss_scale is not None and (is_cast or self.traced.multiplies_float16)
+
+    @property
+    def initial_scale(self) -> float | None:
+        """That of this step, if it has one. Under DP-SGD a scale would reveal records."""
+        return self.loss_scale if self.needs_scale and not self.loss.is_private else None
 
 
 def microbatch_shapes(spec: StepSpec, rows: PyTree) -> PyTree:

@@ -70,6 +70,53 @@ def test_a_private_training_has_no_scale_that_could_follow_its_data(standard_pro
     assert not has_scale(jd.federated(client, optax.chain(noise, optax.sgd(1.0)), local_steps=3))
 
 
+@pytest.mark.parametrize("is_cast_by_loss", [False, True])
+@pytest.mark.parametrize("protects", ["records", "clients"])
+def test_a_private_training_rejects_float16(
+    protects, is_cast_by_loss, tmp_path, standard_promotion
+):
+    def loss(w, x):
+        return (x.astype(jnp.float16) @ w.astype(jnp.float16)).astype(jnp.float32).mean()
+
+    stream = jd.data.Stream(np.ones((8, 2), np.float32), [range(8)], batch_size=2, seed=0)
+    options = {"algorithm": DILOCO, "privacy": jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1)}
+    if protects == "clients":
+        client = jd.privacy.clipped(optax.sgd(0.1), norm=1)
+        options = {"algorithm": jd.federated(client, local_steps=3)}
+    experiment = jd.Experiment(
+        task=jd.tasks.Task(lambda key: jnp.zeros(2), loss, stream),
+        steps=3,
+        workers=1,
+        execution=jd.Execution() if is_cast_by_loss else HALF,
+        **options,
+    )
+    with pytest.raises(jd.Refused, match=r"private training can have none.*bfloat16"):
+        jd.train(experiment, tmp_path / "run", verbose=False)
+    assert not (tmp_path / "run" / "checkpoints").exists()
+
+
+@pytest.mark.slow
+def test_a_run_in_16_bits_needs_force_to_gain_master_weights(tmp_path, standard_promotion):
+    def train(steps, master_weights, **options):
+        stream = jd.data.Stream(np.ones((8, 2), np.float32), [range(8)], batch_size=2, seed=0)
+        experiment = jd.Experiment(
+            algorithm=jd.all_reduce(optax.sgd(0.1)),
+            task=jd.tasks.Task(
+                lambda key: jnp.zeros(2, jnp.bfloat16), lambda w, x: (x @ w).mean(), stream
+            ),
+            steps=steps,
+            workers=1,
+            execution=jd.Execution(master_weights=master_weights),
+        )
+        return jd.train(experiment, tmp_path, verbose=False, **options)
+
+    train(2, False)
+    with pytest.raises(jd.Refused, match=r"master_weights was False and is True.*force"):
+        train(4, True)
+    with pytest.warns(jd.ResultWarning, match="changed after step 2"):
+        assert train(4, True, resume="force").step == 4
+
+
 def make_years(folder):
     years = 2010 + np.arange(200) / 20
     table = pd.DataFrame({"x": np.arange(200) % 7 / 3, "label": years})

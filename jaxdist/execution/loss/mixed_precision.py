@@ -26,7 +26,7 @@ class MixedPrecision(NamedTuple):
         position in a tuple, a path such as `"labels/year"`, or a list of these. A built-in task also keeps
         its targets, unless this is an empty list.
       loss_scale: the value at which the dynamic loss scale of float16 begins. None turns it off. Other dtypes
-        need none, and a training with differential privacy has none, because it would depend on the data.
+        need none. A scale depends on the data, so a training with differential privacy rejects it.
 
     Example:
       >>> import jax.numpy as jnp, jaxdist as jd

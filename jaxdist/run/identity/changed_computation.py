@@ -4,6 +4,7 @@ import dataclasses
 from collections.abc import Collection, Sequence
 
 from jaxdist.execution.detectors import Finding
+from jaxdist.execution.master_weights import has_half_weights
 from jaxdist.execution.trainer import measure_split
 from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator
@@ -215,6 +216,13 @@ def measure_accumulation(fields: Sequence[Difference], checked: Checked) -> Find
     findings = measure_split(trainer, state, trainer.put_batch(checked.batch), is_compared=True)
     effects = [finding for finding in findings if finding.microbatch_effect]
     return next(iter(effects), None)
+
+
+def classify_master_weights(field: Difference, checked: Checked) -> Difference:
+    """Makes a changed `master_weights` a change of the result, if trained weights arrive in 16 bits."""
+    if field.name == "execution.master_weights" and has_half_weights(checked.params):
+        return field._replace(kind=Kind.RESULT)
+    return field
 
 
 def classify_accumulation(field: Difference, finding: Finding | None) -> Difference:

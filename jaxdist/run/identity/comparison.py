@@ -149,6 +149,7 @@ def compare_with_run(
     differences = [
         changed_computation.classify_accumulation(x, finding) for x in settings.differences
     ]
+    differences = [changed_computation.classify_master_weights(x, checked) for x in differences]
     with barriers.share_refusal("differences"):
         if is_compared:
             differences += _weigh_parts(start, parts, causes, old=old, new=as_recorded)

@@ -50,7 +50,7 @@ FIELD_CLASSES = {
     "execution.spread_examples": Kind.EXECUTION,
     "execution.compiler_options": Kind.EXECUTION,
     "execution.allow": Kind.EXECUTION,
-    "execution.master_weights": Kind.RESULT,
+    "execution.master_weights": Kind.EXECUTION,  # Unless weights arrive in 16 bits.
     "execution.memory_bytes": Kind.EXECUTION,
     "joint": Kind.AGREEMENT,
     "joint.folder": Kind.EXECUTION,

@@ -119,7 +119,8 @@ def _suggest_continuations(
 
     fixes = []
     # Other hyperparameters fit the checkpoint, and so do master weights that it lacks.
-    if HYPERPARAMETERS in names or "execution.master_weights" not in stored.fields:
+    masters = "execution.master_weights"
+    if HYPERPARAMETERS in names or masters in names or masters not in stored.fields:
         names.discard("initial_state")
     can_be_forced = decide(changes, Situation.FORCED) is not REJECT
     if can_be_forced and not names & OF_ARRAYS:
