@@ -38,6 +38,7 @@ def run(
     from jaxdist.run.checks.evaluation_data import check_evaluation_data
     from jaxdist.run.checks.task import check_next_step, check_start
     from jaxdist.run.config import config_file, data_summary, flag_names, operational
+    from jaxdist.run.config.stored_choices import read_choices
     from jaxdist.run.identity import comparison, messages
     from jaxdist.run.loop.history import is_run_finished
     from jaxdist.run.loop.unused_steps import check_private_length
@@ -48,9 +49,9 @@ def run(
     from jaxdist.run.sites.hook import describe_start
     from jaxdist.storage.stored_run import StoredRun
 
-    data_version = config_file.read_data_version(workdir) if workdir else None
+    choices = read_choices(workdir) if workdir else {}
     workers = read_workers(workdir) if workdir else None
-    made = config_file.read(config, arguments, data_version=data_version, workers=workers)
+    made = config_file.read(config, arguments, choices=choices, workers=workers)
     made = config_file.with_inputs_of(made, workdir) if workdir else made
     made = fill_in_clip_norm(made)
     planned = made.experiment

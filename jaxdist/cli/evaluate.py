@@ -2,13 +2,14 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from jaxdist.cli import accelerators, predict, printing
 from jaxdist.cli.types import FILE, FOLDER_OR_URL
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import watchdog
 from jaxdist.storage import paths
+from jaxdist.storage.run_files import UNTESTABLE
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.utils import terminal
 
@@ -75,6 +76,7 @@ def run(
     # Slow work, such as a download, is announced.
     with printing.tracebacks_kept(folder), watchdog.start_watchdog(lambda: (0, 1)) as watch:
         from jaxdist.processes import coordinator
+        from jaxdist.run.config import config_file
         from jaxdist.run.evaluation.evaluate import evaluator_of
         from jaxdist.run.export.unfinished_runs import find_final_step
         from jaxdist.run.restore import restored
@@ -83,19 +85,24 @@ def run(
         step = resolve_step(folder, step)
         if file is not None and step is None:
             step = find_final_step(folder)
-        if (
-            file is None
-            and config is None
-            and (line := restored.read_recorded_evaluation(folder, step))
-        ):
-            print(
-                "recorded by jd.train; to evaluate it again, write --config FILE with the same experiment"
-            )
-            printing.row("step", f"{line['step']} of {StoredRun.observe(folder).steps}")
-            printing.rows(line)
+        stored = StoredRun.read(folder)
+        lacks_config = file is None and config is None and not stored.source
+        if lacks_config and (line := restored.read_recorded_evaluation(folder, step)):
+            advice = "to evaluate it again, write --config FILE with the same experiment"
+            _print_recorded(f"recorded by jd.train; {advice}", line, stored)
             return
+
         watch.enter("restore", 0)
-        saved = restored.restore(folder, config=config, step=step, log=print)
+        recorded = config_file.read_recorded(folder, config=config, log=print)
+        if file is None and stored.saved_step is not None:
+            reason = restored.describe_other_data(folder, recorded)
+            if stored.record.get(UNTESTABLE):
+                reason = "this run has continued with another reading of its files"
+            if reason:
+                _print_earlier_evaluation(stored, step, reason)
+                return
+
+        saved = restored.restore_config(folder, recorded, step=step, log=print)
         watch.enter("evaluate", saved.step)
         evaluations = _choose_evaluations(saved.experiment.task, file)
         evaluator = evaluator_of(saved.experiment, saved.trainer, evaluations)
@@ -111,6 +118,25 @@ def run(
             if file is not None:
                 printing.row("file", terminal.printable(str(file)))
             printing.rows(metrics)
+
+
+def _print_earlier_evaluation(stored: StoredRun, step: int | None, reason: str) -> None:
+    """Prints what a run has recorded, since its model may have learned the test data of today."""
+    from jaxdist.processes import coordinator
+    from jaxdist.run.restore import restored
+
+    reason += ", so the model may have learned today's test data"
+    line = restored.read_recorded_evaluation(stored.folder, step)
+    if not line:
+        raise Refused(f"{reason}, and no evaluation is recorded: write --file with new data")
+    if coordinator.is_first():
+        _print_recorded(f"{reason}; this is the recorded evaluation", line, stored)
+
+
+def _print_recorded(heading: str, line: Mapping[str, Any], stored: StoredRun) -> None:
+    print(heading)
+    printing.row("step", f"{line['step']} of {stored.steps}")
+    printing.rows(line)
 
 
 def _predicts_files(folder: Path) -> bool:

@@ -249,13 +249,22 @@ def _export_by_config(
     folder: Path, to: Path, serving: Serving, *, step: int | None, config: str | None, int8: bool
 ) -> None:
     """Exports a model by running its config to restore the checkpoint."""
-    from jaxdist.run.export import int8_weights, stablehlo_export
+    from jaxdist.run.config import config_file
+    from jaxdist.run.export import int8_weights, model_files, stablehlo_export
     from jaxdist.run.restore import restored
+
+    recorded = config_file.read_recorded(folder, config=config, log=print)
+    is_checked = int8 or model_files.has_model(folder)
+    if is_checked and (reason := restored.describe_other_data(folder, recorded)):
+        raise Refused(
+            f"{reason}, so the config may encode the inputs of the model differently: leave out "
+            "--config and --int8, which exports the stored model"
+        )
 
     printing.row(
         "memory", "an export by the config holds the whole checkpoint, and the model twice"
     )
-    saved = restored.restore(folder, config=config, step=step, log=print)
+    saved = restored.restore_config(folder, recorded, step=step, log=print)
     made, readout = saved.experiment, saved.trainer.programs.readout(saved.state)
     axes = saved.trainer.spec.axes.names
     model = stablehlo_export.make_model(

@@ -116,6 +116,7 @@ def _train_joined(
     from jaxdist.execution.sharding import state_sharding
     from jaxdist.processes import barriers, coordinator
     from jaxdist.run.config import config_file
+    from jaxdist.run.config.stored_choices import read_choices
     from jaxdist.run.config.upgrade_hint import point_to_changelog
     from jaxdist.run.entry.train_config import train_config
     from jaxdist.run.experiment import get_best_metric
@@ -129,13 +130,10 @@ def _train_joined(
     first = coordinator.is_first()  # only the first process prints
     log = (lambda line: terminal.print_line(line, sys.stdout)) if first else lambda line: None
     resume = choose_resume(for_this_attempt(resume), log)
-    data_version = config_file.read_data_version(folder, resume)
+    choices = read_choices(folder, resume)
     workers = read_workers(folder, resume)
     with point_to_changelog(folder):
-        config = config_file.read(path, arguments, data_version=data_version, workers=workers)
-    data_version = data_version or config_file.read_earlier_version(config.experiment)
-    if data_version not in (None, config.data_version):
-        config = config_file.read(path, arguments, data_version=data_version, workers=workers)
+        config = config_file.read(path, arguments, choices=choices, workers=workers)
     handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
     if first:
         experiment = config.experiment

@@ -14,7 +14,6 @@ import jax.numpy as jnp
 from jaxdist.compress import bits
 from jaxdist.compress.base import Compressor, FeedbackAwareEncoder, require_floating
 from jaxdist.type_aliases import PyTree
-from jaxdist.utils import data_versions
 from jaxdist.worker.flat import flatten, unflatten
 from jaxdist.worker.precision import upcast
 
@@ -47,9 +46,6 @@ def sign() -> Compressor:
 
 
 def _encode(key: jax.Array, x: jax.Array) -> PyTree:
-    # A run that a release up to 0.7.0 has begun continues with +1.
-    if data_versions.get_version() <= 3:
-        return _encode_zeros_as_positive(key, x)
     return _pack(x, lambda x: jnp.where(x == 0, jax.random.bernoulli(key), x > 0))
 
 

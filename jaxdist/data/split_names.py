@@ -21,11 +21,7 @@ def name_split(name: str) -> Split:
     >>> name_split("data/dev-00001.parquet"), name_split("The Night Train to Oslo.txt")
     ('validation', 'other')
     """
-    return name_split_by_words(ORDINARY_NAME.sub(" ", name))
-
-
-def name_split_by_words(name: str) -> Split:
-    """Like `name_split`, but an `ORDINARY_NAME` counts too, as in the first data version."""
+    name = ORDINARY_NAME.sub(" ", name)
     words = {word.lower() for word in re.findall("[A-Z]?[a-z]+|[A-Z]+", name)}
     is_title = name.endswith(".txt") and not re.search(r"(?i)(^|/)train|train[\W\d_]*txt$", name)
     if "train" in words and not is_title:

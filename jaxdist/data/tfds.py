@@ -20,7 +20,6 @@ from jaxdist.data.tfds_reading.streamed_batches import StreamedBatches
 from jaxdist.errors import Refused
 from jaxdist.storage import paths
 from jaxdist.utils import result_warnings
-from jaxdist.utils.data_versions import keeps_fault
 
 __all__ = [
     "data_source",
@@ -73,10 +72,6 @@ def load(
     names = list(features or ())
     folder = Folder(find(name, data_dir=data_dir), name)
     columns, left_out, hidden_labels, nesting = arrays.load_dense(folder, split, names)
-
-    nested = [feature for feature in columns if len(nesting[feature]) > 1]
-    if nested and not names and keeps_fault(f"{', '.join(nested)} of {name} are left out"):
-        columns = {feature: array for feature, array in columns.items() if feature not in nested}
 
     if left_out and names:
         columns |= arrays.load_objects(folder, split, list(left_out))

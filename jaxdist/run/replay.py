@@ -1,6 +1,5 @@
 """`jd.replay`: brings a run back to the step at which it diverged, and repeats that step for one worker."""
 
-import dataclasses
 import os
 import re
 from collections.abc import Callable, Mapping
@@ -16,6 +15,7 @@ from jaxdist.execution.replay import Replay, check_worker, silence_loss, without
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run import batch_loading
 from jaxdist.run.config import config_file
+from jaxdist.run.config.stored_choices import apply_choices, read_choices
 from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trainer_of
 from jaxdist.run.mesh_layout import lay_out, read_workers
 from jaxdist.run.record import run_folder, signatures
@@ -23,7 +23,6 @@ from jaxdist.run.restore import role_migration
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import paths, run_files
 from jaxdist.storage.stored_run import StoredRun
-from jaxdist.tasks.stored_runs import restore_task
 from jaxdist.type_aliases import Log
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import check_count
@@ -181,8 +180,7 @@ def _read_experiment(
             f"experiment={spelling}"
         )
 
-    task = restore_task(experiment.task, config_file.read_data_version(folder))
-    experiment = dataclasses.replace(experiment, task=task)
+    experiment = apply_choices(experiment, read_choices(folder))
     return lay_out(experiment, recorded_workers=read_workers(folder))
 
 

@@ -98,6 +98,11 @@ class StoredRun:
         return self._get_dict(run_files.FINGERPRINT)
 
     @property
+    def data_choices(self) -> dict[str, str]:
+        """The files and the held-out examples that the readers have chosen; empty up to release 0.8.0."""
+        return self._get_dict(run_files.DATA_CHOICES)
+
+    @property
     def init_from(self) -> str | None:
         """The folder of the run from which this one has started."""
         return self.record.get("init_from")

@@ -190,8 +190,8 @@ class Task[ModelT = Any](NamedTuple):
         number of its examples. Their sum is the weight of the site. Other runs reject it.
       not_private: why `jd.DPSGD` would not protect the records of this task, for example because its
         vocabulary comes from them. If it is not empty, `privacy=` is rejected with this text.
-      for_stored_run: `for_stored_run(task)` -> the task with the files and the split that jaxdist 0.4 gave
-        it, with which `jd.train` resumes a run of that time. None means that they are the same.
+      for_stored_run: `for_stored_run(task, choices)` -> the task with the files and the held-out examples
+        that a run has recorded. The built-in tasks that read files have it.
       privacy_unit: what one example of the stream is, for the privacy statement of `jd.DPSGD`: `"patient"`.
       clip_norm: the default of that option of `jd.DPSGD`. It must not be computed from the data.
       intercept: the path of the bias of the last layer, such as `"Dense_1/bias"`. At its end, a private run
@@ -245,7 +245,7 @@ class Task[ModelT = Any](NamedTuple):
     data_digest: Callable[[], str] | None = None
     worker_weights: Sequence[float] = ()
     not_private: str = ""
-    for_stored_run: Callable[[Task], Task] | None = None
+    for_stored_run: Callable[[Task, Mapping[str, str]], Task] | None = None
     privacy_unit: str = "example"
     clip_norm: float | None = None
     intercept: str = ""

@@ -8,7 +8,6 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 import numpy as np
 
 from jaxdist.type_aliases import StrPath
-from jaxdist.utils.data_versions import keeps_fault
 
 SAMPLE_BYTES = 4096
 KEPT_SHARE = 0.75  # of a test set, below which it is drawn again
@@ -64,10 +63,8 @@ def _hash_file(path: StrPath) -> bytes:
 
 
 def needs_new_split(originals: np.ndarray, is_test: np.ndarray) -> bool:
-    """Whether copies are on both sides of a split, unless a stored run has to keep it."""
-    copies = int(np.isin(originals[is_test], originals[~is_test]).sum())
-    fault = f"{copies:,} of its test examples have a copy that is trained on"
-    return copies > 0 and not keeps_fault(fault, corrected_in=4)
+    """Whether copies are on both sides of a split."""
+    return bool(np.isin(originals[is_test], originals[~is_test]).any())
 
 
 def hold_out_with_copies(
@@ -94,7 +91,7 @@ def hold_out_with_copies(
     if not needs_new_split(originals, separated):
         return separated
 
-    # A few copies leave the other examples on their sides, so a model of the old split has seen no test.
+    # A few copies leave the other examples on their sides.
     unseen = separated & ~np.isin(originals, originals[~separated])
     if np.count_nonzero(unseen) >= KEPT_SHARE * np.count_nonzero(separated):
         return unseen

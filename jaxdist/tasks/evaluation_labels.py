@@ -8,7 +8,6 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
 from jaxdist.utils import result_warnings
-from jaxdist.utils.data_versions import keeps_fault, refuse_new_run
 
 Key = str | int
 Batches = Callable[[], Iterable[PyTree]]
@@ -63,10 +62,7 @@ def drop_hidden_labels(
     if is_hidden.all():
         raise Refused(ALL_ARE_HIDDEN)
     if per_worker:
-        refuse_new_run(SOME_ARE_HIDDEN, GIVE_NO_WEIGHT)
-        return examples
-    if keeps_fault(f"{SOME_ARE_HIDDEN}, and count as wrong", corrected_in=4):
-        return examples
+        raise Refused(f"{SOME_ARE_HIDDEN}; {GIVE_NO_WEIGHT}")
     result_warnings.warn(f"{SOME_ARE_HIDDEN}, and are left out")
     return _select_labeled(examples, label)
 

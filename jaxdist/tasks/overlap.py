@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from jaxdist.utils.data_versions import refuse_new_run
+from jaxdist.errors import Refused
 
 # Of a larger set, a random sample is compared.
 COMPARED_ROWS = 200_000
@@ -87,7 +87,7 @@ def check_passages(train: np.ndarray, test: np.ndarray, *, name: str) -> None:
     occurrences = Counter(owners.get(block.tobytes()) for block in compared)
     shared = sum(occurrences[passage] == 1 for passage in range(passages))
     if shared >= max(3, passages / 10):
-        refuse_new_run(
-            f"at least {shared} of {passages} sampled passages of {name} are also in the training data",
-            "remove them from one of the two, or leave out held_out=, so that a part of the text is held out",
+        raise Refused(
+            f"at least {shared} of {passages} sampled passages of {name} are also in the training data; "
+            "remove them from one of the two, or leave out held_out=, so that a part of the text is held out"
         )

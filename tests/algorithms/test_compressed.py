@@ -400,7 +400,6 @@ RING, SGD = jd.topology.ring(4), optax.sgd(0.1)
         (lambda: jd.dgc(0.1, ratio=0.1, velocity="lost"), "masked, kept"),
         (lambda: jd.demo(SGD, chunk=4), "from 1 to 4"),
         (lambda: jd.sign_majority(SGD, RING), "does not take"),
-        (lambda: jd.sign_majority(SGD, sign_of_zero="random"), "alternating"),
         (lambda: jd.push_sum(SGD, RING, compressor=C.sign(), delay=1), "write delay=0"),
         (lambda: jd.push_sum(SGD, RING, compressor=C.ef21(C.sign())), "jd.compress.sign() itself"),
         (
@@ -456,13 +455,12 @@ def test_signs_without_feedback_do_not_keep_lowering_unused_weights(method):
     assert np.abs(weights[1::2]).max() < 3 * steps**0.5
 
 
-@pytest.mark.parametrize(("options", "drift"), [({"sign_of_zero": "positive"}, -4), ({}, 0)])
-def test_zeros_and_tied_votes_cancel_out_by_default(options, drift):
+def test_zeros_and_tied_votes_cancel_out():
     # Two workers with these gradients: both 0, a tie, both positive, both negative.
     slopes = np.array([[0, 1, 1, -1], [0, -1, 1, -1]], np.float32)
-    algorithm = jd.sign_majority(optax.sgd(1.0), **options)
+    algorithm = jd.sign_majority(optax.sgd(1.0))
     trainer = jd.execute(algorithm, lambda x, slope, key: (x @ slope, {}), workers=2)
     state = trainer.init(np.zeros(4, np.float32))
     for _ in range(4):
         state, _ = trainer.step(state, slopes)
-    assert trainer.readout(state).tolist() == [drift, drift, -4, 4]
+    assert trainer.readout(state).tolist() == [0, 0, -4, 4]

@@ -26,12 +26,12 @@ CASES: dict[str, dict[str, Case]] = {
     },
     "sign_majority": {
         "momentum": Case(
-            make=lambda W: jd.sign_majority(optax.sgd(0.1, momentum=0.5), sign_of_zero="positive"),
+            make=lambda W: jd.sign_majority(optax.sgd(0.1, momentum=0.5)),
             reference=lambda W: dict(inner=references.momentum(0.1, 0.5)),
         ),
         "alternating sign of zero": Case(
             make=lambda W: jd.sign_majority(optax.sgd(0.1)),
-            reference=lambda W: dict(inner=references.sgd(0.1), sign_of_zero="alternating"),
+            reference=lambda W: dict(inner=references.sgd(0.1)),
         ),
     },
     "one_bit_adam": {

@@ -10,7 +10,6 @@ from PIL import Image
 from stand_ins import prepared_sets
 
 import jaxdist as jd
-from jaxdist.utils import data_versions
 
 pytestmark = pytest.mark.medium
 
@@ -61,17 +60,3 @@ def test_arrays_and_sources_have_the_pixels_of_tensorflow(folder):
     source = jd.data.tfds.data_source(NAME, "train", data_dir=folder.parents[1])
     example = pickle.loads(pickle.dumps(source))[0]  # as a DataLoader with workers does
     assert {name: pixels[0].tolist() for name, pixels in example.items()} == EXPECTED
-
-
-def test_a_stored_run_keeps_its_pixels_and_shares_no_cache_with_a_new_one(folder):
-    released = tfds.features.Image(shape=(1, 2, 1)).decode_example_np(encode("bits"))[0].tolist()
-    for _ in range(2):
-        with (
-            data_versions.use_version(2),
-            pytest.warns(jd.ResultWarning, match="indices") as caught,
-        ):
-            assert load(folder, ["bits"]) == {"bits": released}  # 0 and 1 without OpenCV
-        assert len(caught) == 1
-        assert load(folder, ["bits"]) == {"bits": EXPECTED["bits"]}
-    with data_versions.use_version(2):
-        assert load(folder, ["palette"]) == {"palette": EXPECTED["palette"]}

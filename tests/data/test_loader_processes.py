@@ -12,7 +12,6 @@ import runs
 import jaxdist as jd
 from jaxdist.data.adapters import loader_processes
 from jaxdist.tasks import evaluation
-from jaxdist.utils import data_versions
 
 pytestmark = [pytest.mark.interop, pytest.mark.medium]
 
@@ -93,13 +92,6 @@ def test_an_error_of_the_data_set_is_raised_at_its_step_and_skips_no_batch(confi
         with pytest.raises(OSError, match="example 400 is damaged"):
             stream.batch(50)
     assert not runs.alive(pid)
-
-
-def test_a_run_of_an_earlier_release_loads_in_its_own_process(config, torch_data):
-    loader = torch_data.DataLoader(ProcessIds(), 8, num_workers=2)
-    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
-        stream = jd.data.from_torch(loader, workers=2)
-    assert stream.batch(0)["pid"][0, 0] == os.getpid()
 
 
 @pytest.mark.parametrize("options", [{}, {"drop_last": True}, {"collate_fn": np.cumsum}])

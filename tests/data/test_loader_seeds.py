@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import jaxdist as jd
-from jaxdist.utils import data_versions
 
 pytestmark = [pytest.mark.interop, pytest.mark.medium]
 
@@ -40,13 +39,6 @@ def test_workers_with_unseeded_loaders_draw_different_orders(torch):
     loader = torch.utils.data.DataLoader(range(99), 8, shuffle=True)
     first, second = jd.data.from_torch([loader, loader]).batch(0).tolist()
     assert first != second
-
-
-def test_a_stored_run_reads_an_unseeded_loader_in_order(torch):
-    loader = torch.utils.data.DataLoader(range(11), 4, shuffle=True)
-    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning) as caught:
-        assert jd.data.from_torch(loader, workers=2).not_resumable
-    assert "fail at step 2; write drop_last=True" in str(caught[-1].message)
 
 
 def test_a_weighted_sampler_takes_the_seed_of_its_loader(torch):

@@ -16,7 +16,6 @@ from jaxdist.data.tfds_reading import progress
 from jaxdist.run.record import config_dependencies
 from jaxdist.storage import paths
 from jaxdist.tasks.language_modeling import tfds_texts
-from jaxdist.utils import data_versions
 
 pytestmark = pytest.mark.medium
 
@@ -171,11 +170,6 @@ def test_by_default_what_a_stream_cannot_batch_is_left_out_and_named(wines):
     batch = jd.data.Stream(columns, [np.arange(30)], batch_size=4, seed=0).batch(0)
     assert batch.keys() == {"image", "label", "measures", "number"}
     np.testing.assert_array_equal(batch["measures"]["is_red"], batch["number"] % 3 == 0)
-
-
-def test_a_run_of_an_earlier_release_gets_no_nested_features(wines):
-    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
-        assert list(jd.data.tfds.load(NAME, "train")) == ["image", "label", "number"]
 
 
 def test_the_original_is_untouched_and_progress_is_shown(wines, monkeypatch, capsys):

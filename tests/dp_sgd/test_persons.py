@@ -12,7 +12,6 @@ from jaxdist.run.experiment import initializer, trainer_of
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.privacy import planning
 from jaxdist.storage.privacy_statement import format_statement
-from jaxdist.utils import data_versions
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 COLUMNS = {"ill": [0, 1], "age": {"min": 0, "max": 100}}
@@ -104,8 +103,6 @@ def test_without_a_person_no_file_is_doubled_silently(tmp_path):
         assert len(read("a.csv", "a*.csv").stream.shards[0]) == 2
     with pytest.raises(jd.Refused, match="b.csv repeats the rows of"):
         read("*.csv")
-    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
-        assert "up to 2 times" in read("a.csv", "a*.csv").privacy_unit
 
 
 def test_test_rows_need_no_person():

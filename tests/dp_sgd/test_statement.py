@@ -31,10 +31,10 @@ def _patients(tmp_path, monkeypatch):
     Path("a.toml").write_text("id = {person = true}\nill = [0, 1]\nage = {min = 0, max = 80}")
 
 
-def run(options, config=CONFIG, data_version=None):
+def run(options, config=CONFIG):
     lines = []
     train_config(
-        config_file.read(str(config), options.split(), data_version=data_version),
+        config_file.read(str(config), options.split()),
         Path("run"),
         log=lines.append,
     )
@@ -81,7 +81,7 @@ def test_the_statement_is_the_same_everywhere_and_check_notices_a_spent_ledger(c
 @pytest.mark.slow
 @pytest.mark.usefixtures("_patients")
 @pytest.mark.parametrize("options", [PLAIN, PRIVATE])
-def test_a_run_of_the_release_keeps_its_norm_without_a_reported_change(options):
+def test_a_run_of_release_0_4_resumes_with_its_norm(options):
     group = """
 import dataclasses
 import jaxdist as jd
@@ -93,11 +93,11 @@ class Released(jd.options.Privacy):
     Path("table.py").write_text(
         group + CONFIG.read_text().replace("jd.options.Privacy", "Released")
     )
-    run(options, "table.py", data_version=1)
+    run(options, "table.py")
     assert json.loads(Path("run/experiment.json").read_text())["keywords"]["clip_norm"] == 1
-    log = run(options, data_version=1)
+    log = run(f"{options} --clip-norm 1" if options == PRIVATE else options)
     assert " was " not in log
-    assert ("clipping norm 1\n" in log) == ("short tails" in log) == (options == PRIVATE)
+    assert ("clipping norm 1\n" in log) == (options == PRIVATE)
 
 
 def test_another_model_does_not_inherit_a_statement_and_a_file_of_the_user_stays(tmp_path):

@@ -44,16 +44,16 @@ def sharded_all_reduce(problem, steps, x0, *, inner):
     return trace
 
 
-def sign_majority(problem, steps, x0, *, inner, sign_of_zero="positive"):
+def sign_majority(problem, steps, x0, *, inner):
     """x' = x + inner(sign(sum_i sign(g_i))): signSGD with majority vote. (Bernstein et al. 2019.)
 
-    Choice: a bit has no third value, so sign(0) = +1, for a gradient of zero and for a tied vote
-    (ties are common when W is even). With sign_of_zero="alternating", sign(0) = (-1)^t in step t.
+    Choice: a bit has no third value, so sign(0) = (-1)^t in step t, for a gradient of zero and for a
+    tied vote (ties are common when W is even).
     """
     x, state = np.array(x0, np.float64), inner.init(x0)
     trace = Trace.begin(copies(problem, x), x)
     for t in range(steps):
-        zero = {"positive": 1.0, "alternating": (-1.0) ** t}[sign_of_zero]
+        zero = (-1.0) ** t
         gradients = problem.gradient(t, copies(problem, x))
         votes = np.where(gradients == 0, zero, np.sign(gradients)).sum(0)
         g = np.where(votes == 0, zero, np.sign(votes))

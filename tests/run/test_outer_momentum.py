@@ -2,14 +2,16 @@
 
 import dataclasses
 import json
+from unittest import mock
 
 import numpy as np
+import optax
 import pytest
+from support.earlier_release import date_back
 
 import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.run.config import config_module
-from jaxdist.utils import data_versions
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("standard_promotion")]
 
@@ -48,20 +50,27 @@ def has_momentum(folder, step):
     return any("trace" in name for name, *_ in about["leaves"])
 
 
+def store_momentum():
+    """Makes the outer optimizer as release 0.7.0 did."""
+    outer = optax.sgd(jd.options.DiLoCo().outer_rate, momentum=0.0, nesterov=True)
+    return mock.patch.object(jd.options.DiLoCo, "_make_outer", return_value=outer)
+
+
 def assert_same_model(first, second):
     np.testing.assert_allclose(jd.load_model(first).params["w"], jd.load_model(second).params["w"])
 
 
-def test_a_script_resumes_an_earlier_run_with_its_momentum_and_begins_one_without(config, tmp_path):
+def test_a_script_resumes_an_earlier_run_without_its_momentum(config, tmp_path):
     make = config_module.load(config).experiment
-    with data_versions.use_version(3):
+    with store_momentum():
         jd.train(make(), tmp_path / "old", verbose=False)
+    assert has_momentum(tmp_path / "old", 4)
+    date_back(tmp_path / "old")
 
     experiment = dataclasses.replace(make(), steps=8)
     jd.train(experiment, tmp_path / "old", verbose=False)
     jd.train(experiment, tmp_path / "new", verbose=False)
-    assert has_momentum(tmp_path / "old", 8)
-    assert not has_momentum(tmp_path / "new", 8)
+    assert not has_momentum(tmp_path / "old", 8)
     assert_same_model(tmp_path / "old", tmp_path / "new")
 
 
@@ -70,8 +79,7 @@ def test_a_new_run_takes_all_but_the_momentum_from_an_earlier_one(flag, config, 
     def train(name, *words):
         assert main(["train", str(config), flag, "--workdir", str(tmp_path / name), *words]) == 0
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(data_versions.VARIABLE, "3")
+    with store_momentum():
         train("old")
     train("new", "--steps", "8", "--init-from", str(tmp_path / "old"))
     assert "the stored one was left out; from step 4" in capsys.readouterr().out

@@ -3,15 +3,12 @@
 import json
 
 import numpy as np
-import optax
 import pytest
 
 import jaxdist as jd
 from jaxdist.data import split
 from jaxdist.tasks import copies
-from jaxdist.tasks.base import Site
 from jaxdist.tasks.object_detection.detection_task import own_images
-from jaxdist.tasks.stored_runs import restore_task
 from jaxdist.tasks.tables import dataset
 
 DISTINCT = np.random.default_rng(0).normal(size=(100, 2))
@@ -73,39 +70,6 @@ def test_every_class_is_learned_and_no_side_is_empty():
         )
         assert is_test.any()
         assert {*labels[~is_test]} == {0, 1}
-
-
-@pytest.mark.medium
-@pytest.mark.filterwarnings("ignore:this run keeps its data")
-def test_a_site_that_continues_a_run_keeps_its_split(tmp_path, monkeypatch, standard_promotion):
-    def train(name, steps, **options):
-        experiment = jd.Experiment(
-            algorithm=jd.diloco(optax.sgd(0.0), optax.sgd(1.0), period=2),
-            task=jd.tasks.table(make_table(np.arange(400) % 100), label="ill", workers=1),
-            steps=steps,
-            workers=1,
-            writers=[],
-            joint=jd.Joint(tmp_path / f"shared_{name}", site=0, sites=1, **options),
-        )
-        return jd.train(experiment, tmp_path / name, verbose=False).last["test/auc"]
-
-    with monkeypatch.context() as earlier:
-        earlier.setenv("JAXDIST_DATA_VERSION", "3")
-        auc = train("first", 2)
-    assert train("second", 4, continue_from=tmp_path / "first", continue_at=2) == auc
-
-
-def test_a_stored_run_keeps_its_split_also_at_a_site():
-    table = make_table(np.arange(400) % 100)
-    released = np.flatnonzero(~split.held_out(table["ill"], one_in=5, seed=0))
-    task = jd.tasks.table(table, label="ill")
-    with pytest.warns(jd.ResultWarning, match="have a copy that is trained on"):
-        stored = restore_task(task, 3)
-    with pytest.warns(jd.ResultWarning, match="have a copy that is trained on"):
-        fitted = stored.for_site(stored, Site(0, 1, lambda name, value: {0: value}))
-    for each in (stored, fitted):
-        np.testing.assert_array_equal(each.stream.shards[0], released)
-    assert jd.tasks.table(make_table(np.arange(100)), label="ill").for_stored_run is None
 
 
 def test_files_are_equal_only_if_all_their_bytes_are(tmp_path):

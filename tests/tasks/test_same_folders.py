@@ -15,7 +15,6 @@ from pyarrow import feather, parquet
 import jaxdist as jd
 from jaxdist.tasks.machine_translation import parallel_texts
 from jaxdist.tasks.sentiment_analysis import rated_texts
-from jaxdist.utils import data_versions
 
 ROWS = 20
 
@@ -198,10 +197,3 @@ def test_all_pairs_of_aligned_files_are_read(tmp_path):
     for files in (tmp_path, tmp_path / "*.gz", list(tmp_path.iterdir())):
         translations = parallel_texts.load(files, ["de"]).translations
         assert translations == {"de": {"news.en": "news.de", "books.en": "books.de"}}
-
-
-def test_the_first_data_version_keeps_its_files(tmp_path, monkeypatch):
-    write_folder(tmp_path, ["a", "old/b", "old/c"])
-    monkeypatch.setenv(data_versions.VARIABLE, "1")
-    with pytest.warns(jd.ResultWarning, match="as jaxdist 0.4 read them"):
-        assert count_rows([tmp_path, tmp_path / "a.parquet"]) == 2 * ROWS

@@ -14,8 +14,6 @@ import jaxdist as jd
 from jaxdist.tasks.machine_translation import parallel_texts
 from jaxdist.tasks.object_detection.detector import Maps
 from jaxdist.tasks.sentiment_analysis import rated_texts
-from jaxdist.tasks.stored_runs import restore_task
-from jaxdist.utils import data_versions
 
 
 class Layer(nnx.Module):
@@ -81,7 +79,7 @@ class NormalizedDetector(nn.Module):
 
 
 @pytest.mark.medium
-def test_a_detector_updates_its_statistics_unless_its_run_is_of_an_earlier_release():
+def test_a_detector_updates_its_statistics():
     def list_metrics(task):
         params = jax.eval_shape(task.init, jax.random.key(0))
         batch = jax.tree.map(lambda x: x[0], task.stream.batch(0))
@@ -90,8 +88,6 @@ def test_a_detector_updates_its_statistics_unless_its_run_is_of_an_earlier_relea
     task = jd.tasks.detection(model=NormalizedDetector(), batch_size=1, test_pictures=1)
     assert task.read[0].startswith("train: 1,437 digits of 10 classes: 0 (142), ")
     assert "batch_stats" in list_metrics(task)
-    with pytest.warns(jd.ResultWarning, match="train=False"):
-        assert "batch_stats" not in list_metrics(restore_task(task, 2))
 
 
 def test_recordings_of_a_test_folder_are_not_trained_on(tmp_path):
@@ -139,7 +135,3 @@ def test_texts_of_tfds_have_the_names_of_their_classes(tmp_path):
     texts = rated_texts.prepared("tfds:mails", data_dir=tmp_path)
     assert texts.label.classes == ("ham", "spam")
     assert texts.read[0] == "train: 5 texts of 2 classes: ham (3), spam (2)"
-
-    with data_versions.use_version(2), pytest.warns(jd.ResultWarning, match="negative, positive"):
-        texts = rated_texts.prepared("tfds:mails", data_dir=tmp_path)
-    assert texts.label.classes == ("negative", "positive")

@@ -12,7 +12,6 @@ import jaxdist as jd
 from jaxdist.tasks.image_classification import shared_images
 from jaxdist.tasks.object_detection.detection_task import own_images
 from jaxdist.tasks.sentiment_analysis import rated_texts
-from jaxdist.utils import data_versions
 
 
 def make_rows(start, stop):
@@ -30,8 +29,6 @@ def test_copies_of_test_rows_are_not_trained_on():
         assert count_rows(make_rows(80, 130)) == 80
     with pytest.raises(jd.Refused, match="all 100 training rows are also in the test table"):
         count_rows(make_rows(0, 100))
-    with data_versions.use_version(3), pytest.warns(jd.ResultWarning, match="keeps its data"):
-        assert count_rows(make_rows(80, 130)) == 100
 
 
 def test_hidden_labels_of_a_table_are_named():

@@ -86,8 +86,7 @@ The comparison has these limits:
   step, a ring, or a tree. `event_triggered` is also charged for messages that it does not need.
   `sharded_all_reduce` is given the step counts of `all_reduce`.
 - `sign_majority` fails with non-IID data, where the majority of the signs need not be the sign of the mean
-  gradient. With `sign_of_zero="positive"` it also fails with IID data, because that keeps lowering the
-  weights of blank pixels and inactive ReLUs.
+  gradient.
 - Compression is assumed to take no time. Compressors that are passed as arguments are
   [compared separately]({STUDIES}).
 - The runs are short and the model is small. Other strengths of an algorithm do not count here, such as lower

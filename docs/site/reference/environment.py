@@ -27,9 +27,6 @@ VARIABLES: dict[str, dict[str, str]] = {
         "[does not record it](run_folder.md#passwords-and-tokens).",
         "JAXDIST_SIGNING_KEY_FILE JAXDIST_MEMBERS_FILE": "The `signing_key_file` and the `members_file` of "
         "`jd.Joint`, unless it has its own.",
-        "JAXDIST_DATA_VERSION": "`1` chooses files and held-out examples as jaxdist 0.4 did, `2` as "
-        "jaxdist 0.5 did, and `3` as jaxdist 0.6 and 0.7 did, for example to resume a loop of your own. "
-        "A run folder keeps its version without it.",
         "JAXDIST_SHARD_CACHE_GB": "The limit of the cache for [streamed shards](../scale/streaming.md), "
         "which the processes of a host share (default: half of the space that is free without it).",
         "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",

@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.asynchronous.parameter_server import Placement, ScheduleUnit, make_server
+from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
 from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.errors import Refused
@@ -20,7 +20,6 @@ def delay_compensated(
     clock: Clock,
     strength: float,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated DC-ASGD: asynchronous SGD that extrapolates stale gradients to the server's parameters.
 
@@ -50,7 +49,6 @@ def delay_compensated(
       clock: how long each worker's gradients take; its size is the number of workers.
       strength: the factor of the correction, at least 0.
       server: `"replicated"` or `"sharded"`, as in `downpour`.
-      schedule_unit: whether the schedules of `inner` count `"pushes"` or `"steps"`, as in `downpour`.
 
     Returns:
       An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
@@ -93,9 +91,7 @@ def delay_compensated(
         return jax.tree.map(compensate_leaf, x, grads, copy)
 
     return server_algorithm(
-        make_server(
-            inner, server, workers=clock.size, schedule_unit=schedule_unit, gradient=compensate
-        ),
+        make_server(inner, server, workers=clock.size, gradient=compensate),
         clock,
         name="delay_compensated",
         parts=2,

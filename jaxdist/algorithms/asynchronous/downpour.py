@@ -4,7 +4,7 @@ from typing import Never
 
 import optax
 
-from jaxdist.algorithms.asynchronous.parameter_server import Placement, ScheduleUnit, make_server
+from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
 from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.simulation.clock import Clock
@@ -18,7 +18,6 @@ def downpour(
     push_every: int = 1,
     pull_every: int = 1,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated Downpour SGD: a parameter server applies every push as it arrives, however stale.
 
@@ -50,6 +49,8 @@ def downpour(
     Args:
       inner: the optax optimizer of the server (Adagrad in the paper), run once for every push. It has one
         state, which sees the pushes of all workers in the order of arrival. It gets no loss.
+        Its schedules count steps, so all pushes of a step get the same value. Adam's bias correction, and
+        an optimizer that evaluates a schedule at a count of its own, such as Prodigy, count pushes.
       others: must be empty. If you pass a topology, the error names an algorithm that takes one.
       clock: how long each worker's gradients take; its size is the number of workers.
       push_every: number of gradients that are summed into one push.
@@ -57,10 +58,6 @@ def downpour(
       server: `"replicated"`: every device has a copy of the server and receives all pushes. `"sharded"`:
         every worker holds 1/W of the server, receives 1/W of every push, and applies it to its shard. The
         results are the same; `inner` must be elementwise.
-      schedule_unit: what the schedules of `inner` count. With `"steps"`, all pushes of a step get the value
-        of that step. With `"pushes"`, W equally fast workers reach the end of a schedule W times sooner.
-        Adam's bias correction, and an optimizer that evaluates a schedule at a count of its own, such as
-        Prodigy, count pushes in any case.
 
     Returns:
       An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
@@ -101,7 +98,7 @@ def downpour(
     push_every = check_period("push_every", push_every)
     pull_every = check_period("pull_every", pull_every)
     return server_algorithm(
-        make_server(inner, server, workers=clock.size, schedule_unit=schedule_unit),
+        make_server(inner, server, workers=clock.size),
         clock,
         name="downpour",
         push_every=push_every,

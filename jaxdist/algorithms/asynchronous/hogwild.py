@@ -6,7 +6,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from jaxdist.algorithms.asynchronous.parameter_server import Placement, ScheduleUnit, make_server
+from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
 from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.errors import Refused
@@ -20,7 +20,6 @@ def hogwild(
     clock: Clock,
     missed: float = 0.5,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated Hogwild: reads are inconsistent, so every component of a copy has its own staleness.
 
@@ -50,7 +49,6 @@ def hogwild(
       clock: how long each worker's gradients take; its size is the number of workers.
       missed: the probability that a read misses the newest value of a component; below 1.
       server: where the shared parameters are: `"replicated"` or `"sharded"`, as in `downpour`.
-      schedule_unit: whether the schedules of `inner` count `"pushes"` or `"steps"`, as in `downpour`.
 
     Returns:
       An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
@@ -94,7 +92,7 @@ def hogwild(
 
         return jax.tree.map(read_leaf, keys, new, old)
 
-    parameter_server = make_server(inner, server, workers=clock.size, schedule_unit=schedule_unit)
+    parameter_server = make_server(inner, server, workers=clock.size)
     return server_algorithm(
         parameter_server, clock, name="hogwild", pulled=read_inconsistently, inner=inner
     )

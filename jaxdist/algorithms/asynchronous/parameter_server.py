@@ -29,7 +29,6 @@ from jaxdist.worker.precision import upcast
 from jaxdist.worker.shapes import cached_eval_shape
 
 Placement = Literal["replicated", "sharded"]
-ScheduleUnit = Literal["pushes", "steps"]
 
 
 class Turn(NamedTuple):
@@ -86,7 +85,6 @@ def make_server(
     *,
     workers: int,
     gradient: Callable[..., PyTree] = lambda x, g: g,
-    schedule_unit: ScheduleUnit = "steps",
 ) -> Server:
     """A server that runs `inner` once for every push.
 
@@ -96,26 +94,23 @@ def make_server(
       workers: the number of workers.
       gradient: `gradient(x, *pushed)` -> the gradient for `inner`, with x the server's parameters when the
         push arrives; elementwise.
-      schedule_unit: what the schedules of `inner` count.
 
     Raises:
       Refused: the placement is unknown, or the server is sharded and `inner` is not elementwise.
     """
     check_choice("server", placement, Placement)
-    check_choice("schedule_unit", schedule_unit, ScheduleUnit)
     if placement == "replicated":
-        return _make_replicated_server(inner, gradient, schedule_unit)
+        return _make_replicated_server(inner, gradient)
     check = partial(
         check_elementwise, inner, where="a sharded server", instead="server='replicated'"
     )
     check()
-    return _make_sharded_server(inner, gradient, workers, check, schedule_unit)
+    return _make_sharded_server(inner, gradient, workers, check)
 
 
 def _make_replicated_server(
     inner: optax.GradientTransformation,
     gradient: Callable[..., PyTree],
-    schedule_unit: ScheduleUnit,
 ) -> Server:
     def serve(
         shared: PyTree, local: PyTree, pushed: tuple[Params, ...], copy: Params, turn: Turn
@@ -131,7 +126,7 @@ def _make_replicated_server(
             push = unpack(_take_row(all_pushes, i))
             return _apply_push(inner, gradient, server, push)
 
-        shared, copy = _process_arrivals(turn, step, pull, shared, worker.vary(copy), schedule_unit)
+        shared, copy = _process_arrivals(turn, step, pull, shared, worker.vary(copy))
         return shared, local, copy
 
     return Server(
@@ -147,7 +142,6 @@ def _make_sharded_server(
     gradient: Callable[..., PyTree],
     workers: int,
     check: Callable[..., None],
-    schedule_unit: ScheduleUnit,
 ) -> Server:
     def init(params: Params) -> tuple[PyTree, ServerState]:
         own_shards = [own_row(rows) for rows in split(params, workers)]
@@ -175,7 +169,7 @@ def _make_sharded_server(
             return worker.vary(_apply_push(inner, gradient, server, push))
 
         copies = worker.vary([jnp.zeros_like(rows) for rows in all_pushes[0]])
-        local, copies = _process_arrivals(turn, step, pull, local, copies, schedule_unit)
+        local, copies = _process_arrivals(turn, step, pull, local, copies)
 
         pulled = join(worker.all_to_all(copies), copy)
         pulls = turn.pull_at[worker.index()] < workers
@@ -221,7 +215,6 @@ def _process_arrivals(
     pull: Callable[[jax.Array, PyTree, PyTree], PyTree],
     server: ServerState,
     copies: PyTree,
-    schedule_unit: ScheduleUnit,
 ) -> tuple[ServerState, PyTree]:
     """Processes the arrivals one after another, in a loop with as many iterations as arrivals."""
 
@@ -231,12 +224,11 @@ def _process_arrivals(
         server = lax.cond(
             turn.pushes[i], lambda server: step(server, i), lambda server: server, server
         )
-        if schedule_unit == "steps":
-            server = map_counts(lambda new, old: old, server, carry[0])
+        # The schedules count steps, so all pushes of a step get the same value.
+        server = map_counts(lambda new, old: old, server, carry[0])
         # jnp.where turns a leaf of size 0 into a constant, so it has to be marked as per-worker again.
         return server, worker.vary(pull(turn.pull_at == k, server.params, copies))
 
     server, copies = lax.fori_loop(0, turn.arrivals, process, (server, copies))
-    if schedule_unit == "steps":
-        server = map_counts(lambda count: count + 1, server)
+    server = map_counts(lambda count: count + 1, server)
     return server, copies

@@ -4,7 +4,7 @@ from typing import Never
 
 import optax
 
-from jaxdist.algorithms.asynchronous.parameter_server import Placement, ScheduleUnit, make_server
+from jaxdist.algorithms.asynchronous.parameter_server import Placement, make_server
 from jaxdist.algorithms.asynchronous.stale_workers import check_clock, server_algorithm
 from jaxdist.algorithms.base import Algorithm, check_optimizer, refuse_others
 from jaxdist.simulation.clock import Clock
@@ -17,7 +17,6 @@ def stale_synchronous(
     clock: Clock,
     bound: int,
     server: Placement = "replicated",
-    schedule_unit: ScheduleUnit = "steps",
 ) -> Algorithm:
     """Simulated SSP: a worker starts a gradient only if it is at most `bound` gradients ahead of the slowest.
 
@@ -48,7 +47,6 @@ def stale_synchronous(
       clock: how long each worker's gradients take; its size is the number of workers.
       bound: the number of gradients that a worker may be ahead of the slowest when it begins one.
       server: `"replicated"` or `"sharded"`, as in `downpour`.
-      schedule_unit: whether the schedules of `inner` count `"pushes"` or `"steps"`, as in `downpour`.
 
     Returns:
       An `Algorithm`. Shared state: `ServedShared`. State of each worker: `ServedLocal`.
@@ -81,7 +79,7 @@ def stale_synchronous(
     check_optimizer("inner", inner)
     check_clock("stale_synchronous", clock)
     bound = check_period("bound", bound, least=0)
-    parameter_server = make_server(inner, server, workers=clock.size, schedule_unit=schedule_unit)
+    parameter_server = make_server(inner, server, workers=clock.size)
     return server_algorithm(
         parameter_server, clock, name="stale_synchronous", bound=bound, inner=inner
     )

@@ -1,6 +1,6 @@
 """Sign descent by majority vote: one bit per entry in each direction."""
 
-from typing import Literal, NamedTuple, Never
+from typing import NamedTuple, Never
 
 import jax
 import jax.numpy as jnp
@@ -13,9 +13,6 @@ from jaxdist.algorithms.resize_rules import AVERAGED
 from jaxdist.communication import reduction
 from jaxdist.simulation import waiting
 from jaxdist.type_aliases import Params, PyTree
-from jaxdist.utils.arguments import check_choice
-
-SignOfZero = Literal["positive", "alternating"]
 
 
 class SignMajorityShared(NamedTuple):
@@ -30,9 +27,7 @@ class SignMajorityShared(NamedTuple):
     inner: PyTree
 
 
-def sign_majority(
-    inner: optax.GradientTransformation, *others: Never, sign_of_zero: SignOfZero = "alternating"
-) -> Algorithm:
+def sign_majority(inner: optax.GradientTransformation, *others: Never) -> Algorithm:
     """signSGD with majority vote: every worker votes on the sign of each entry of the gradient.
 
     With x the parameters that all workers share and g_i the gradient of worker i,
@@ -48,14 +43,12 @@ def sign_majority(
     Args:
       inner: the optax optimizer for the result of the vote, +1 or -1. It runs once for all workers.
       others: must be empty. If you pass a topology, the error names an algorithm that takes one.
-      sign_of_zero: with `"alternating"`, zeros and ties cancel out. `"positive"` is always +1, which lowers
-        every weight whose gradient is often 0, as with ReLUs and embeddings.
 
     Returns:
       An `Algorithm`. Shared state: `SignMajorityShared`. State of each worker: nothing.
 
     Raises:
-      Refused: `inner` is not an optax optimizer, or `sign_of_zero` is unknown.
+      Refused: `inner` is not an optax optimizer.
 
     Communication:
       Per step and leaf of size n, with b = ceil(n / 8 W) + 1: an all-to-all of W b bytes, after which every
@@ -79,12 +72,9 @@ def sign_majority(
     """
     refuse_others("sign_majority", others)
     check_optimizer("inner", inner)
-    check_choice("sign_of_zero", sign_of_zero, SignOfZero)
 
     def alternate_sign(tree: PyTree, step: jax.Array) -> PyTree:
         """Negates in odd steps. Done before and after the vote, it changes only zeros and ties."""
-        if sign_of_zero == "positive":
-            return tree
         return jax.tree.map(lambda x: jnp.where(step % 2 == 1, -x, x), tree)
 
     def init(params: Params) -> State:

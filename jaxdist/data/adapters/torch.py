@@ -16,7 +16,6 @@ from jaxdist.data.adapters.reading import Reader, epochs
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, list_sources
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
-from jaxdist.utils.data_versions import keeps_fault
 
 NAME = "jd.data.from_torch"
 AUGMENTATION = 2**32 - 1  # no epoch has this number, so augmentations are independent of the order
@@ -107,7 +106,7 @@ def _read(loader: Any, source: int, *, workers: int, is_only: bool) -> Read:
     needs_seed = _lacks_generator(loader, draws)
     if needs_seed and is_only and _is_repeatable_in_order(loader):
         return _read_with_global_generator(loader)
-    if needs_seed and not keeps_fault(f"{NAME} shuffles without a seed"):
+    if needs_seed:
         # Loaders of different workers may have the same data set, and must not draw alike.
         order_seed = int(generator(_find_seed(loader, draws), source).integers(2**63))
         sampler = _copy_with_seed(sampler, order_seed)
@@ -311,8 +310,7 @@ def _indexed(loader: Any, indices: Callable[[int], list[Any]], *, seed: Sequence
     Any other function may look at the whole batch, for example to pad it to its longest sentence.
     """
     parallel_reader = None
-    # Random augmentations are seeded differently in the processes, which would change a stored run's batches.
-    if loader_processes.has_processes(loader) and not keeps_fault(f"{NAME} ignores num_workers"):
+    if loader_processes.has_processes(loader):
         parallel_reader = ParallelReader(loader, indices, seed=seed)
 
     load = partial(_collated, loader)

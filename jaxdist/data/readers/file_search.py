@@ -7,10 +7,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
+
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.type_aliases import StrPath
-from jaxdist.utils import data_versions
+from jaxdist.utils.data_choices import keep_indices, keep_names
 from jaxdist.utils.result_warnings import warn
 
 # What archivers, file systems, Office and Spark put next to the data.
@@ -35,15 +37,14 @@ class Match(NamedTuple):
 def find_files(
     paths: Iterable[StrPath],
     *,
-    select: Callable[[Path, list[str]], list[str]] = lambda folder, names: names,
-    is_wanted: Callable[[str], bool] = lambda name: not SIDE_FILE.match(name),
+    select: Callable[[Path, list[str]], list[str]] | None = None,
 ) -> list[Match]:
     """Finds each file once, however many patterns or symbolic links lead to it.
 
     Args:
       paths: files, patterns, and folders, which include their subfolders.
       select: `select(folder, names)` chooses among the visible files below a folder, and may reorder them.
-      is_wanted: `is_wanted(name)` chooses among the matches of a pattern.
+        A run keeps that choice.
 
     Raises:
       Refused: a path or a pattern names no file, or a folder cannot be read.
@@ -52,7 +53,9 @@ def find_files(
     for argument in paths:
         path = home.expand_home(os.fspath(argument))
         if os.path.isdir(path):
-            names = select(path, list(walk_folder(path)))
+            names = list(walk_folder(path))
+            if select:
+                names = keep_names("files of a folder", names, select(path, names.copy()))
             matches += [Match(os.path.join(path, name), name) for name in names]
         elif os.path.exists(path):
             matches.append(Match(str(path), path.name))
@@ -62,7 +65,7 @@ def find_files(
                 "their bucket, and write that path"
             )
         else:
-            matches += _match_pattern(path, is_wanted)
+            matches += _match_pattern(path)
     return _drop_repeats(matches)
 
 
@@ -116,15 +119,16 @@ def walk_folder(
         yield from walk_folder(entry.path, f"{prefix}{entry.name}/", (*ancestors, target))
 
 
-def _match_pattern(pattern: Path, is_wanted: Callable[[str], bool]) -> list[Match]:
-    matches = []
+def _match_pattern(pattern: Path) -> list[Match]:
+    files = []
     folders = []
     for path in sorted(glob.glob(str(pattern), recursive=True)):
-        name = os.path.basename(path)
-        if os.path.isdir(path):
-            folders.append(path)
-        elif is_wanted(name):
-            matches.append(Match(path, name))
+        (folders if os.path.isdir(path) else files).append(path)
+
+    names = [os.path.basename(path) for path in files]
+    wanted = np.flatnonzero([not SIDE_FILE.match(name) for name in names])
+    wanted = keep_indices("files of a pattern", names, wanted, count=len(names))
+    matches = [Match(files[i], names[i]) for i in wanted.tolist()]
 
     folders = [x for x in folders if os.path.basename(x) not in SYSTEM_FOLDERS]
     if folders and "**" not in pattern.parts:
@@ -161,10 +165,7 @@ def _drop_repeats(matches: list[Match]) -> list[Match]:
     if not repeats:
         return matches
 
-    names = list_names(repeats, 3)
-    if data_versions.keeps_fault(f"it reads {names} more than once"):
-        return matches
-    warn(f"files that are matched several times are read once: {names}")
+    warn(f"files that are matched several times are read once: {list_names(repeats, 3)}")
     return list(unique.values())
 
 

@@ -10,7 +10,6 @@ from jaxdist.data import split_names
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import StrPath
-from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
 # val/a.txt and test-00000-of-00002.parquet name a split and nothing else, unlike dev-setup.md.
@@ -51,21 +50,20 @@ def find_test_splits(paths: Sequence[str], named: Collection[str] = ()) -> set[s
         and is_held_out(name)
         and (has_training_split or PLAIN_SPLIT.search(name))
     }
-    if len(held_out) == len(names) or not leaves_out([*held_out.values()]):
+    if len(held_out) == len(names):
         return set()
+    warn_of_test_splits([*held_out.values()])
     return set(held_out)
 
 
-def leaves_out(names: Sequence[str]) -> bool:
-    """Whether to leave out these test splits, with a warning. A stored run keeps training on them."""
-    listed = list_names(names, 5)
-    if not names or keeps_fault(f"it trains on {listed}", corrected_in=4):
-        return False
+def warn_of_test_splits(names: Sequence[str]) -> None:
+    """Names the test splits that are left out, if there are any."""
+    if not names:
+        return
     warn(
-        f"files that are named like test or validation data are not trained on: {listed}; if you mean to "
-        "train on them, name them"
+        f"files that are named like test or validation data are not trained on: {list_names(names, 5)}; "
+        "if you mean to train on them, name them"
     )
-    return True
 
 
 def mark_untested(paths: Sequence[StrPath], test_paths: Iterable[StrPath]) -> np.ndarray:
@@ -78,13 +76,8 @@ def mark_untested(paths: Sequence[StrPath], test_paths: Iterable[StrPath]) -> np
     if not tested:
         return np.ones(len(paths), bool)
     is_untested = np.array([_identify(path) not in tested for path in paths], bool)
-    if is_untested.all():
-        return is_untested
-
-    both = list_names([paths[i] for i in np.flatnonzero(~is_untested).tolist()], 3)
-    if keeps_fault(f"it trains on its test files {both}", corrected_in=4):
-        return np.ones(len(paths), bool)
-    if not is_untested.any():
+    if len(paths) and not is_untested.any():
+        both = list_names(paths, 3)
         raise Refused(
             f"all training files are also test files ({both}): give other test data, or none, so that a "
             "part of the training data is held out"

@@ -9,7 +9,6 @@ from jaxdist.data.readers import data_folders
 from jaxdist.data.readers.file_search import SIDE_FILE, list_names
 from jaxdist.data.readers.held_out_files import is_held_out, name_file_split
 from jaxdist.errors import Refused
-from jaxdist.utils import data_versions
 from jaxdist.utils.result_warnings import warn
 
 TABLE_SUFFIX = re.compile(
@@ -24,12 +23,10 @@ def select_tables(
     """The files to read, in their order; see `table_files.read` for the options."""
     names = [name for name in names if not SIDE_FILE.match(os.path.basename(name))]
     names = data_folders.drop_earlier_saves(folder, names)
-    direct = _drop_descriptions([name for name in names if "/" not in name])
+    direct = [name for name in names if "/" not in name and not _is_description(name)]
     nested = [name for name in names if "/" in name and not _is_description(name)]
     nested = [name for name in nested if os.path.realpath(folder / name) not in test_files]
 
-    if direct and nested and data_versions.keeps_fault(f"it ignores the subfolders of {folder}"):
-        return direct
     if any("_delta_log" in Path(name).parts for name in nested):
         raise Refused(
             f"{folder} has a Delta Lake table, whose files include deleted rows: pass it as a data frame"
@@ -44,16 +41,10 @@ def select_tables(
 
     untested = {x for x in direct + nested if os.path.realpath(folder / x) not in test_files}
     if is_test:
-        split = _select_test_split(tables, direct, nested)
+        tables = _select_test_split(tables, direct, nested)
     elif not untested.issuperset(direct):
         split = [name for name in tables if name in untested]
-        split = [name for name in split if not is_held_out(name)] or split or tables
-    else:
-        split = tables
-    if set(direct) <= set(split) or not data_versions.keeps_fault(
-        f"it mixes the splits of {folder}"
-    ):
-        tables = split
+        tables = [name for name in split if not is_held_out(name)] or split or tables
 
     left_out = sorted(untested - set(tables))
     if is_test:
@@ -72,13 +63,6 @@ def _select_test_split(tables: list[str], direct: list[str], nested: list[str]) 
         return tables  # This is a folder of test tables, whatever their names are.
     validation = [name for name in tables if name_file_split(name) == "validation"]
     return validation or [name for name in tables if is_held_out(name)] or tables
-
-
-def _drop_descriptions(names: list[str]) -> list[str]:
-    descriptions = [name for name in names if _is_description(name)]
-    if descriptions and data_versions.keeps_fault(f"it also reads {list_names(descriptions, 3)}"):
-        return names
-    return [name for name in names if not _is_description(name)]
 
 
 def _is_description(name: str) -> bool:

@@ -7,11 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from jaxdist.data.tfds_reading.folder import PIXEL_FAULT, Folder, make_key
+from jaxdist.data.tfds_reading.folder import Folder, make_key
 from jaxdist.storage import array_cache
 from jaxdist.storage.array_cache import Arrays
-from jaxdist.utils import data_versions
-from jaxdist.utils.result_warnings import ignore_warnings
 
 SUMMARY = "/summary"  # no feature has this name
 HIDDEN_LABEL = -1
@@ -36,17 +34,9 @@ class DenseFeatures(NamedTuple):
 def load_dense(folder: Folder, split: Any, names: Sequence[str]) -> DenseFeatures:
     """Loads the named features, or all; they are decoded once, by one of several processes."""
     cache = folder.cache / "arrays" / make_key(split, names, "colors")
-    with data_versions.use_version(data_versions.NEWEST):
-        arrays = array_cache.load_or_create(cache, partial(_decode, folder, split, names))
+    arrays = array_cache.load_or_create(cache, partial(_decode, folder, split, names))
     summary = json.loads(arrays.pop(SUMMARY).tobytes())
-
-    is_corrected = summary.pop("is_corrected", False)
-    if is_corrected and data_versions.keeps_fault(PIXEL_FAULT, corrected_in=3):
-        cache = folder.cache / "arrays" / make_key(split, names)  # as in release 0.5.0
-        with ignore_warnings():  # Every image would repeat the warning.
-            arrays = array_cache.load_or_create(cache, partial(_decode, folder, split, names))
-        summary = json.loads(arrays.pop(SUMMARY).tobytes())
-    return DenseFeatures(arrays, **summary)
+    return DenseFeatures(arrays, summary["left_out"], summary["hidden_labels"], summary["nesting"])
 
 
 def load_objects(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
@@ -83,17 +73,10 @@ def _decode(folder: Folder, split: Any, names: Sequence[str]) -> Arrays:
 
     source = description.open_source(folder, split)
     leaves = columns.select_leaves(source, names, folder=folder)
-    with data_versions.record_corrections() as corrections:
-        arrays, left_out = columns.decode_dense(source, leaves, folder=folder)
+    arrays, left_out = columns.decode_dense(source, leaves, folder=folder)
 
     labels = [leaf.name for leaf in leaves if leaf.is_label and leaf.name in arrays]
     hidden_labels = {name: int(np.sum(arrays[name] == HIDDEN_LABEL)) for name in labels}
     nesting = {leaf.name: leaf.keys for leaf in leaves}
-    summary: dict[str, Any] = {
-        "left_out": left_out,
-        "hidden_labels": hidden_labels,
-        "nesting": nesting,
-    }
-    if corrections:
-        summary["is_corrected"] = True
+    summary = {"left_out": left_out, "hidden_labels": hidden_labels, "nesting": nesting}
     return {**arrays, SUMMARY: np.frombuffer(json.dumps(summary).encode(), np.uint8)}

@@ -15,10 +15,6 @@ import tensorflow_datasets as tfds
 from PIL import Image
 from tensorflow_datasets.proto import tf_example_pb2
 
-from jaxdist.data.tfds_reading.folder import PIXEL_FAULT
-from jaxdist.utils import data_versions
-from jaxdist.utils.data_versions import keeps_fault
-
 Fields = Mapping[str, Any]  # the lists of values in a `tf.train.Example`, by name
 COLOR_MODES = {1: "L", 2: "LA", 3: "RGB", 4: "RGBA"}
 INDEXED_MODES = ("1", "P")  # Pillow's arrays of these hold bits and indices in place of colors.
@@ -109,8 +105,6 @@ def decode(leaf: Leaf, fields: Fields) -> Any:
 
 def decode_colors_in_sources(connector: Any) -> None:
     """Lets TFDS's data sources with these features decode images of any depth as TensorFlow does."""
-    if data_versions.get_version() < 3:
-        return
     for leaf in list_leaves(connector):
         feature = leaf.connector
         if leaf.is_image and feature.np_dtype in (np.uint8, np.uint16):
@@ -154,10 +148,8 @@ def _decode_image(connector: Any, encoded: bytes) -> np.ndarray:
     channels = connector.shape[-1]
     with Image.open(io.BytesIO(encoded)) as image:
         if image.mode in INDEXED_MODES and connector.np_dtype in (np.uint8, np.uint16):
-            was_right = connector.np_dtype == np.uint8 and channels in (3, 4)
-            if was_right or not keeps_fault(PIXEL_FAULT, corrected_in=3):
-                return _look_up_colors(image, connector)
-        if _is_too_deep(image, connector) and not keeps_fault(PIXEL_FAULT, corrected_in=3):
+            return _look_up_colors(image, connector)
+        if _is_too_deep(image, connector):
             return _keep_upper_bytes(image, connector)
         if connector.np_dtype == np.uint16 and channels == 1:
             return np.asarray(image, np.uint16)[..., None]

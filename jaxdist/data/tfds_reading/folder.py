@@ -19,10 +19,6 @@ from jaxdist.storage.file_versions import FileVersion, list_versions
 from jaxdist.storage.shard_cache import Entry
 
 FORMAT = 1  # increase it when anything in the cache is made differently
-# How images were decoded before data version 3. The decoder and the cache both repeat that for older runs.
-PIXEL_FAULT = (
-    "one-bit and palette images have indices in place of colors, and those of 16 bits overflow"
-)
 # Those of the description, the names of classes, and vocabularies.
 METADATA_SUFFIXES = (".json", ".txt", ".subwords", ".tokens", ".bytes")
 DESCRIPTION_FILES = ("dataset_info.json", "features.json", "metadata.json")

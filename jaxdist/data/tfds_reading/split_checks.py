@@ -11,7 +11,6 @@ from jaxdist.data.tfds_reading.arrays import HIDDEN_LABEL
 from jaxdist.data.tfds_reading.folder import Folder, make_key
 from jaxdist.errors import Refused
 from jaxdist.storage.array_cache import Arrays, load_or_create
-from jaxdist.utils.data_versions import refuse_new_run
 
 SAMPLED_EXAMPLES = 256
 # Shards count as sorted if two labels of one shard are equal this much more often than two of different ones.
@@ -25,10 +24,10 @@ def check_overlap(folder: Folder, train: Any, test: Any) -> None:
     cache = folder.cache / "overlaps" / make_key(train, test)
     shared, total = load_or_create(cache, partial(_count_overlap, folder, train, test))["counts"]
     if shared:
-        refuse_new_run(
+        raise Refused(
             f"{shared:,} of the {total:,} examples in the test split {test!r} of {folder.name} are also in "
-            f"the training split {train!r}",
-            'write splits that do not overlap, such as "train[:90%]" and "train[90%:]"',
+            f"the training split {train!r}; "
+            'write splits that do not overlap, such as "train[:90%]" and "train[90%:]"'
         )
 
 
@@ -85,10 +84,10 @@ def check_shards_are_mixed(
     if is_within.all() or not is_within.any():
         return
     if is_equal[is_within].mean() > is_equal[~is_within].mean() + SORTED_AGREEMENT:
-        refuse_new_run(
+        raise Refused(
             f"the shards of {name} are sorted by class, and a worker streams only {mixed} at a time, so its "
-            "batches have few classes",
-            "prepare the data set shuffled, as TFDS does by default, or write streaming=False",
+            "batches have few classes; "
+            "prepare the data set shuffled, as TFDS does by default, or write streaming=False"
         )
 
 

@@ -23,6 +23,7 @@ from jaxdist.run.config import (
 )
 from jaxdist.run.config.config_module import load, source_of
 from jaxdist.run.config.repeated_flags import split_flags
+from jaxdist.run.config.stored_choices import apply_choices, holds_run, read_choices
 from jaxdist.run.config.upgrade_hint import point_to_changelog
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.record import (
@@ -34,10 +35,11 @@ from jaxdist.run.record import (
     signatures,
 )
 from jaxdist.run.record.as_json import as_json
-from jaxdist.storage import home, paths, run_files
+from jaxdist.storage import home, paths
 from jaxdist.type_aliases import Log, Resume
-from jaxdist.utils import credentials, data_versions, package_versions, result_warnings
+from jaxdist.utils import credentials, package_versions, result_warnings
 from jaxdist.utils.annotations import read_signature
+from jaxdist.utils.data_choices import Choices
 
 SECRET_PREFIX = "JAXDIST_SECRET_"
 OTHER_OPTIONS = (
@@ -60,7 +62,6 @@ class Config(NamedTuple):
         flags of a file stand in place of `--options`.
       function: the function of the file, whose parameters are the flags; None if there is no file.
       stop: the stopping criterion as the user wrote it. A sweep may add another one to `experiment.stop`.
-      data_version: the version with which its data were read; see `jaxdist/utils/data_versions.py`.
       warnings: the result warnings that were issued while the experiment was made.
       defaults: the other parameters of a `jd.sweep`'s function, as JSON. They only label the run.
       agreed_options: the options whose values come from a consortium file.
@@ -74,7 +75,6 @@ class Config(NamedTuple):
     arguments: tuple[str, ...] = ()
     function: Callable[..., Any] | None = None
     stop: Any = None
-    data_version: int = data_versions.NEWEST
     warnings: tuple[str, ...] = ()
     defaults: Mapping[str, Any] = MappingProxyType({})
     agreed_options: tuple[str, ...] = ()
@@ -96,28 +96,8 @@ def record_fields(config: Config) -> dict[str, Any]:
         "steps": config.experiment.steps,
         "source": credentials.conceal_text(config.source),
         "modules": config.modules,
-        "data_version": config.data_version,
         **({run_folder.DEFAULTS: dict(config.defaults)} if config.defaults else {}),
     }
-
-
-def read_data_version(folder: Path, resume: Resume = "auto") -> int | None:
-    """The data version that the run in a folder keeps; None if there is no run, or it is being replaced."""
-    if resume == "overwrite" or not paths.exists(folder / run_folder.RECORD):
-        return None
-    record = run_folder.read_record(folder)
-    if record.get(run_files.OVERWRITTEN):
-        return None
-    version = record.get("data_version", data_versions.FIRST)
-    if version not in data_versions.VERSIONS:
-        raise Refused(f"{folder} has the unknown data version {version!r:.20}: upgrade jaxdist")
-    return version
-
-
-def read_earlier_version(experiment: Experiment) -> int | None:
-    """The data version of the run that a site continues, whose split it keeps; None if there is none."""
-    earlier = experiment.joint and experiment.joint.continue_from
-    return read_data_version(paths.folder(earlier)) if earlier else None
 
 
 def read(
@@ -126,7 +106,7 @@ def read(
     *,
     keywords: Mapping[str, Any] | None = None,
     record: Mapping[str, Any] = MappingProxyType({}),
-    data_version: int | None = None,
+    choices: Choices = MappingProxyType({}),
     workers: int | None = None,
     devices: int | None = None,
 ) -> Config:
@@ -137,7 +117,7 @@ def read(
       arguments: command-line options for these keywords, and operational ones: `["--workers", "16"]`.
       keywords: values from the record of a run, which take precedence over `arguments`.
       record: that record.
-      data_version: the result of `read_data_version` for the run's folder.
+      choices: the result of `stored_choices.read_choices` for the run's folder.
       workers: the result of `mesh_layout.read_workers` for that folder.
       devices: the number of devices to plan for. None means those that JAX has.
 
@@ -161,7 +141,6 @@ def read(
         contextlib.chdir("."),
         jax.set_mesh(None),  # A config may set its mesh, which must not outlast it.
         config_dependencies.recording_opened_files() as opened,
-        data_versions.use_version(data_version) as version,
         result_warnings.report_to(warnings.append),
     ):
         build = getattr(load(file), "experiment", None)
@@ -190,6 +169,7 @@ def read(
                     f"{path}: experiment() returned {type(experiment).__name__}: expected a jd.Experiment"
                 )
             experiment = operational.apply_options(experiment, options, parameters)
+            experiment = apply_choices(experiment, choices)
             experiment = mesh_layout.lay_out(experiment, recorded_workers=workers, devices=devices)
     with flag_names.of(build):
         options_file.check_site(expansion, experiment)
@@ -206,7 +186,6 @@ def read(
         arguments=tuple(arguments),
         function=build,
         stop=share.stop,
-        data_version=version,
         warnings=tuple(warnings),
         agreed_options=expansion.names if expansion.has_members else (),
     )
@@ -303,7 +282,7 @@ def read_recorded(
             get_arguments(record),
             keywords=keywords,
             record=record,
-            data_version=read_data_version(folder),
+            choices=read_choices(folder),
             workers=mesh_layout.read_workers(folder),
         )
     recorded_config = with_inputs_of(recorded_config, folder)
@@ -336,7 +315,7 @@ def check_shareable(config: Config, folder: Path | None, resume: Resume = "auto"
     has_other_sites = experiment.joint is not None and experiment.joint.sites > 1
     if not (has_other_sites and site_experiment.is_fitted(experiment)):
         return
-    is_new = folder is None or read_data_version(folder, resume) is None
+    is_new = folder is None or not holds_run(folder, resume)
     if is_new and experiment.task.not_shareable:
         raise Refused(experiment.task.not_shareable)
 

@@ -1,7 +1,6 @@
 """`jd.train`: trains an experiment that was built in a script or a notebook, without a config file."""
 
 import contextlib
-import dataclasses
 import os
 import secrets
 import time
@@ -13,8 +12,8 @@ from jaxdist.errors import Refused
 from jaxdist.processes import barriers, coordinator, signals
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.processes.lifecycle import exits
-from jaxdist.run.config.config_file import read_data_version, read_earlier_version
 from jaxdist.run.config.operational import apply_options
+from jaxdist.run.config.stored_choices import apply_choices, read_choices
 from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity import handshake
@@ -24,9 +23,8 @@ from jaxdist.run.loop.overwrite import choose_resume
 from jaxdist.run.mesh_layout import lay_out, read_workers
 from jaxdist.run.site_experiment import share_of_site
 from jaxdist.storage import home, paths
-from jaxdist.tasks.stored_runs import restore_task
 from jaxdist.type_aliases import Resume
-from jaxdist.utils import data_versions, terminal
+from jaxdist.utils import terminal
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import log_of
 
@@ -106,15 +104,11 @@ def train[ModelT](
     home.check_current()
     folder = _name_new_folder() if workdir is None else paths.folder(workdir)
     resume = choose_resume(resume, log)
-    data_version = read_data_version(folder, resume) or read_earlier_version(experiment)
-    data_version = data_version or data_versions.get_version()
     # Restores the working directory: a function of the task that changes it must not move the run's folder.
     with contextlib.chdir("."):
-        task = restore_task(experiment.task, data_version)
-        if task is not experiment.task:
-            experiment = dataclasses.replace(experiment, task=task, workers=task.stream.workers)
+        experiment = apply_choices(experiment, read_choices(folder, resume))
         experiment = lay_out(experiment, recorded_workers=read_workers(folder, resume))
-        config = as_config(share_of_site(experiment))._replace(data_version=data_version)
+        config = as_config(share_of_site(experiment))
         handshake.compare_processes("run", lambda: handshake.facts_of_run(config))
 
     outcome = train_config(config, folder, resume=resume, log=log)

@@ -28,7 +28,7 @@ from jaxdist.run.record.run_warnings import RunWarnings
 from jaxdist.run.restore.warm_start import NOTHING, InitFrom
 from jaxdist.storage import paths, privacy_status, run_files
 from jaxdist.type_aliases import Log, Resume
-from jaxdist.utils import data_versions, result_warnings
+from jaxdist.utils import result_warnings
 from jaxdist.utils.terminal import printable
 
 if TYPE_CHECKING:  # These are imported only by the runs that need them, which keeps the start fast.
@@ -71,7 +71,6 @@ def train_config(
     warnings = RunWarnings(folder, config.warnings)
     with contextlib.ExitStack() as stack:
         stack.enter_context(result_warnings.report_to(warnings.add))
-        stack.enter_context(data_versions.use_version(config.data_version))
         assert_lock_held = stack.enter_context(
             folder_lock.lock_folder(folder, log=log, now=watch.now)
         )

@@ -126,4 +126,7 @@ def list_uncompared_data(config: Config, stored: StoredRun, new: Fingerprint) ->
         if not is_same and not handshake.is_hash_of_whole_batch(recorded, stream):
             description = "the first batch differs from the one that this run began with"
             differences.append(Difference("hash", Kind.RESULT, description, is_certain=False))
+    elif not stored.fingerprint and config.experiment.task.for_stored_run:
+        description = "the training data, of which the run has no record"
+        differences.append(Difference("hash", Kind.RESULT, description, is_certain=False))
     return differences

@@ -18,6 +18,7 @@ from jaxdist.run.checks.task import check_start
 from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import Flag, split_flags
+from jaxdist.run.config.stored_choices import read_choices
 from jaxdist.run.experiment import trainer_of
 from jaxdist.run.identity import fingerprint, fingerprinting
 from jaxdist.run.identity.changed_computation import compare_fingerprints, trace_as_recorded
@@ -104,7 +105,7 @@ def _read_again(
         str(config.path),
         words,
         keywords=keywords,
-        data_version=config.data_version,
+        choices=read_choices(folder),
         workers=config.experiment.workers,
     )
     other = config_file.with_inputs_of(other, folder)

@@ -18,7 +18,6 @@ from jaxdist.run.record import config_dependencies, config_diff, provenance
 from jaxdist.run.record.as_json import add_defaults, as_json
 from jaxdist.storage import privacy_status
 from jaxdist.storage.stored_run import StoredRun
-from jaxdist.utils import data_versions
 from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.credentials import conceal
 
@@ -151,8 +150,8 @@ def _compare_options(config: Config, stored: StoredRun) -> list[Difference]:
         if stored.fingerprint:  # It covers the evaluations and the stopping criterion.
             del new["evaluations"], new["stop"]
 
-    # Release 0.4 has recorded a clipping norm of 1 for the default, which its runs keep.
-    has_released_norm = config.data_version == data_versions.FIRST and old.get("clip_norm") == 1
+    # Release 0.4 has recorded its default clipping norm of 1, also without privacy.
+    has_released_norm = config.experiment.privacy is None and old.get("clip_norm") == 1
     if has_released_norm and "total_epsilon" in old and new.get("clip_norm") is None:
         old = old | {"clip_norm": None}
 

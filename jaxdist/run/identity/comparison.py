@@ -23,6 +23,7 @@ from jaxdist.run.identity.decision import REJECT, Situation, decide
 from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.doubts import settle_doubts
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS, Fingerprint
+from jaxdist.run.identity.seen_test_data import find_other_reading
 from jaxdist.run.record import config_diff, provenance, run_folder
 from jaxdist.run.state.saved_state import CHECKPOINTS, MODEL
 from jaxdist.storage import paths, retries
@@ -180,6 +181,8 @@ def compare_with_run(
         effects = [*differences, *(x._replace(kind=Kind.EXECUTION) for x in harmless)]
         differences = [*causes.classify_options(effects), *differences, *source_differences]
         differences += _compare_later_batches(start, [*differences, *doubts], situation)
+        if start.has_begun:
+            differences += find_other_reading(config.experiment, start.stored, differences, new)
         if decide(differences, situation) is REJECT:
             raise make_refusal(start, differences, situation)
 

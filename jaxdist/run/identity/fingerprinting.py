@@ -78,6 +78,13 @@ def make_fingerprint(config: Config, checked: Checked) -> Fingerprint:
     return fingerprint
 
 
+def digest_training_data(task: Task, checked: Checked) -> Fingerprint:
+    """The fields of a fingerprint that describe the training data."""
+    arrays = _collect_training_arrays(task, checked)
+    sampled = cast(Fingerprint, {name: _digest_tree(tree) for name, tree in arrays.items()})
+    return sampled | _describe_training_data(task)
+
+
 def _identify_parameters(task: Task, initial: PyTree | TracedParams) -> str | list[float]:
     """The norm and some random projections of a sample of the parameters, or the digest of their jaxpr."""
     if isinstance(initial, TracedParams):

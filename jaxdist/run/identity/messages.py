@@ -8,6 +8,7 @@ from jaxdist.run.config.config_file import Config
 from jaxdist.run.identity.decision import REJECT, Situation, decide
 from jaxdist.run.identity.difference import Difference, Kind
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
+from jaxdist.run.identity.seen_test_data import OTHER_READING
 from jaxdist.storage.stored_run import StoredRun
 
 # After a change of one of these, the checkpoint is unlikely to have the arrays of the new state.
@@ -132,12 +133,12 @@ def _suggest_continuations(
             )
         fixes.append(f"to continue it with the change, write {force}")
     is_plain = experiment.privacy is None and not is_site
-    if config.source and is_plain and not names & {"parameters", "steps"}:
+    if config.source and is_plain and not names & {"parameters", "steps", OTHER_READING.name}:
         folder = shlex.quote(str(stored.folder))
         if "workers" in names and stored.saved_step >= experiment.steps:
             folder += " with more steps"
         fixes.append(f"--workdir NEW --init-from {folder} starts a new run from its model")
-    if any(change.is_of_evaluations for change in changes):
+    if OTHER_READING.name not in names and any(change.is_of_evaluations for change in changes):
         fix = "to evaluate its model again, use jd.load_model"
         if not any(change.option for change in changes):  # The command takes the recorded options.
             fix += " or jaxdist eval --config"

@@ -13,6 +13,7 @@ from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
 from jaxdist.run.state.best_checkpoint import LATE_EVALUATION
 from jaxdist.storage import run_files
 from jaxdist.storage.stored_run import list_entries
+from jaxdist.tasks.stored_runs import get_choices
 
 
 def renew_fields(
@@ -52,6 +53,10 @@ def _describe_experiment(start: Start, comparison: Comparison) -> dict[str, Any]
         is_unverified = False
     if comparison.fingerprint and not is_unverified:
         fields[run_files.FINGERPRINT] = comparison.fingerprint
+    # A choice that is stratified by class would say something about private labels.
+    choices = get_choices(config.experiment.task)
+    if (choices or start.stored.data_choices) and config.experiment.privacy is None:
+        fields[run_files.DATA_CHOICES] = dict(choices)
 
     if any(start.settings) or any(x.changes_result for x in comparison.differences):
         fields |= config_file.record_fields(config)

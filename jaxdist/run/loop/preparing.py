@@ -47,6 +47,11 @@ from jaxdist.run.identity.decision import Situation
 from jaxdist.run.identity.difference import Kind
 from jaxdist.run.identity.fingerprint import HYPERPARAMETERS
 from jaxdist.run.identity.renewed_record import renew_fields
+from jaxdist.run.identity.seen_test_data import (
+    OTHER_READING,
+    drop_evaluations,
+    inherits_other_reading,
+)
 from jaxdist.run.loop.call_sizes import Cadence, choose_cadence
 from jaxdist.run.loop.history import has_stopped_early, is_run_finished, read_evaluations
 from jaxdist.run.loop.hooks import Hook
@@ -66,7 +71,7 @@ from jaxdist.run.state import saved_state
 from jaxdist.storage import loaded_models, paths
 from jaxdist.storage.held_record import recover_held_record
 from jaxdist.storage.metric_records import Sums
-from jaxdist.storage.run_files import EXTENDED, HAS_ALL_STEPS, INTERRUPTED_HOOK, IS_LAST
+from jaxdist.storage.run_files import EXTENDED, HAS_ALL_STEPS, INTERRUPTED_HOOK, IS_LAST, UNTESTABLE
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.storage.truncated_metrics import truncate_metrics
 from jaxdist.type_aliases import Log, Resume
@@ -174,6 +179,17 @@ def prepare(
     comparison = compare_with_run(
         start, checked, is_finished, source_differences, context.heartbeat
     )
+    is_untestable = bool(record.get(UNTESTABLE)) or OTHER_READING in comparison.differences
+    is_continuation = earlier_run or (inherited_state is not None and int(inherited_state.step))
+    if source and is_continuation and inherits_other_reading(experiment, StoredRun.read(source)):
+        warn_in_first_process(f"this run continues {source}: {OTHER_READING.description}")
+        is_untestable = True
+    is_untestable = coordinator.broadcast_json("untestable", is_untestable)
+    if is_untestable:
+        experiment = drop_evaluations(experiment)
+        config = config._replace(experiment=experiment)
+        task = experiment.task
+        checked = checked._replace(evaluations={})
 
     check_first_data(task.evaluations)
     overlapping = set()
@@ -184,7 +200,7 @@ def prepare(
     for hook in hooks:
         hook.check(checked.trained, is_new=not record)
 
-    if compiled:
+    if compiled and not is_untestable:
         evaluator = compiled.evaluations
     else:
         evaluator = evaluator_of(experiment, trainer, loaded_overlap.watch_evaluations())
@@ -228,6 +244,8 @@ def prepare(
     )
     if not run.is_complete:
         renewed_fields |= drop_outdated_warning(record)
+    if is_untestable:
+        renewed_fields[UNTESTABLE] = True
     if source and source_checkpoint:
         renewed_fields[SOURCE_CHECKPOINT] = source_checkpoint
     _write_folder(run, context, source, record, renewed_fields)

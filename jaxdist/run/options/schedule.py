@@ -10,7 +10,6 @@ from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.run.options.defaults import list_changed_flags
 from jaxdist.tasks.base import Task
-from jaxdist.utils.data_versions import refuse_new_run
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -84,9 +83,9 @@ class Schedule:
 def check_written_steps(schedule: Schedule) -> None:
     """Rejects `epochs` together with `steps` that the user has written, although they are the default."""
     if schedule.epochs and not list_changed_flags(schedule, "steps"):
-        refuse_new_run(
-            f"--steps {schedule.steps} is ignored because of --epochs {schedule.epochs:g}",
-            "leave it out, or, to train for these steps, write --epochs None",
+        raise Refused(
+            f"--steps {schedule.steps} is ignored because of --epochs {schedule.epochs:g}; "
+            "leave it out, or, to train for these steps, write --epochs None"
         )
 
 

@@ -16,9 +16,7 @@ from jaxdist.run.checks.privacy import get_clip_norm, records_of
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.storage.privacy_status import PRIVACY
-from jaxdist.utils import data_versions
 
-RELEASED_CLIP_NORM = 1.0  # The default of configs/table.py in release 0.4.
 PERSON = "person"  # A unit of persons begins with this word, and so do the names of its entries in a ledger.
 
 
@@ -39,9 +37,6 @@ def fill_in_clip_norm(config: Config) -> Config:
         return config
 
     norm = get_clip_norm(experiment)
-    if config.data_version == data_versions.FIRST:
-        norm = RELEASED_CLIP_NORM
-
     if not config.source:
         config = config._replace(keywords=config.keywords | {"privacy": {"clip_norm": norm}})
     privacy = dataclasses.replace(experiment.privacy, clip_norm=norm)
@@ -140,7 +135,7 @@ def inherit_terms(config: Config, checkpoint_extra: Mapping[str, Any]) -> dict[s
       Refused: the earlier steps have protected another unit.
     """
     task = config.experiment.task
-    has_short_tails = config.data_version == data_versions.FIRST
+    has_short_tails = False
     earlier = checkpoint_extra.get(PRIVACY)
     if earlier:
         # Release 0.4 has stored neither, and has sampled only the examples of a `Stream`.

@@ -7,15 +7,18 @@ from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
+from jaxdist.processes import coordinator
 from jaxdist.run import experiment
 from jaxdist.run.config import config_file
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, initializer
+from jaxdist.run.identity.seen_test_data import drop_evaluations, reads_other_data
 from jaxdist.run.record import provenance
 from jaxdist.run.restore import role_migration
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import apply_late_evaluation
-from jaxdist.storage.metric_records import may_be_evaluated, stream_metrics
-from jaxdist.storage.run_files import HAS_ALL_STEPS
+from jaxdist.storage.metric_records import may_be_evaluated, metric_names, stream_metrics
+from jaxdist.storage.run_files import HAS_ALL_STEPS, UNTESTABLE
 from jaxdist.storage.stored_run import StoredRun
 from jaxdist.type_aliases import Log
 
@@ -52,6 +55,20 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
       Refused: the checkpoint does not exist, or see `config_file.read_recorded`.
     """
     recorded = config_file.read_recorded(folder, config=config, log=log)
+    return restore_config(folder, recorded, step=step, log=log)
+
+
+def describe_other_data(folder: Path, recorded: Config) -> str:
+    """Says that a run's config no longer gives the data on which it was trained; empty if it does."""
+    stored = StoredRun.read(folder)
+    has_other_data = reads_other_data(experiment.fit_to_devices(recorded.experiment), stored)
+    if not coordinator.broadcast_json("other data", has_other_data):
+        return ""
+    return "the training data differ from those of the run, because its files or their reading have changed"
+
+
+def restore_config(folder: Path, recorded: Config, *, step: int | None, log: Log) -> RestoredRun:
+    """`restore` for the result of `config_file.read_recorded`."""
     if not step_folders.steps(folder / saved_state.CHECKPOINTS):
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
     fitted = experiment.fit_to_devices(recorded.experiment)
@@ -63,22 +80,19 @@ def restore(folder: Path, *, config: str | None, step: int | None = None, log: L
         log(line)
     if restored.extra.get(HAS_ALL_STEPS):
         trainer = experiment.include_open_round(trainer)
-    old_files = StoredRun.read(folder).record.get("modules", {})
-    has_other_base = provenance.has_other_weights(old_files, recorded.modules)
+    record = StoredRun.read(folder).record
+    if record.get(UNTESTABLE):
+        fitted = drop_evaluations(fitted)
+    has_other_base = provenance.has_other_weights(record.get("modules", {}), recorded.modules)
     return RestoredRun(fitted, trainer, restored.state, restored.step, has_other_base)
 
 
 def read_recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]:
-    """The evaluation of a step in a run of `jd.train`; None means the last one up to the newest checkpoint.
-
-    Such a run has no config that could evaluate it again. The result is empty for other runs, and if there is
-    no such record.
-    """
+    """The recorded evaluation of a step, or else the last one that was saved; empty if there is none."""
     stored = StoredRun.read(folder)
-    if stored.source:
-        return {}
-
     records = stream_metrics(folder, wanted=may_be_evaluated)
+    if stored.record.get(UNTESTABLE):
+        records = (x for x in records if metric_names([x]))
     if step is not None:
         record = next((x for x in records if x["step"] == step), None)
         return {} if record is None else apply_late_evaluation(stored, step, record)

@@ -10,6 +10,7 @@ from jaxdist.processes import coordinator, signals
 from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.config import operational
 from jaxdist.run.config.config_file import Config
+from jaxdist.run.config.stored_choices import apply_choices, read_choices
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.identity.options import as_config
 from jaxdist.run.mesh_layout import lay_out, read_workers
@@ -23,7 +24,7 @@ from jaxdist.run.sweeps.nested_values import list_defaults, nest_values
 from jaxdist.run.sweeps.progress_lines import with_progress
 from jaxdist.storage import paths
 from jaxdist.type_aliases import SweepResume
-from jaxdist.utils import data_versions, notebooks, result_warnings, terminal
+from jaxdist.utils import notebooks, result_warnings, terminal
 from jaxdist.utils.annotations import read_signature
 from jaxdist.utils.any_mesh import under_any_mesh
 from jaxdist.utils.arguments import log_of
@@ -148,9 +149,8 @@ def sweep(
     folder = paths.folder(workdir)
     varied = of_configs.combinations(values, seeds)
     runs = of_configs.in_folder([member for member, _ in varied], folder)
-    version = of_configs.read_data_version(folder, runs)
     configs = [
-        _config(experiment, {**(options or {}), **keywords}, version, folder / run.name)
+        _config(experiment, {**(options or {}), **keywords}, folder / run.name)
         for run, (_, keywords) in with_progress(
             [*zip(runs, varied, strict=True)], "making the experiment of each run", log
         )
@@ -179,20 +179,14 @@ def _list_parameters(function: Callable[..., Any], keywords: Mapping[str, Any]) 
 
 
 def _config(
-    experiment: Callable[..., Experiment],
-    keywords: Mapping[str, Any],
-    data_version: int | None,
-    folder: Path,
+    experiment: Callable[..., Experiment], keywords: Mapping[str, Any], folder: Path
 ) -> Config:
     """Builds the experiment with these options, which become part of its record."""
     keywords = nest_values(experiment, keywords)
     parameters = _list_parameters(experiment, keywords)
     own, options = operational.split_keywords(keywords, parameters)
     warnings: list[str] = []
-    with (
-        result_warnings.report_to(warnings.append),
-        data_versions.use_version(data_version) as version,
-    ):
+    with result_warnings.report_to(warnings.append):
         result = experiment(**own)
     if not isinstance(result, Experiment):
         raise Refused(
@@ -200,10 +194,10 @@ def _config(
             "experiment(*, learning_rate=0.1): return jd.Experiment(...)"
         )
     result = operational.apply_options(result, options, parameters)
+    result = apply_choices(result, read_choices(folder))
     config = as_config(lay_out(result, recorded_workers=read_workers(folder)))
     return config._replace(
         keywords={**config.keywords, **as_json(dict(keywords))},
         warnings=tuple(warnings),
-        data_version=version,
         defaults=as_json(list_defaults(experiment, without=keywords)),
     )

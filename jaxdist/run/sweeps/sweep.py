@@ -18,6 +18,7 @@ from jaxdist.processes.lifecycle import protocol
 from jaxdist.run.config import config_file, recorded_options
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.repeated_flags import split_flags
+from jaxdist.run.config.stored_choices import read_choices
 from jaxdist.run.early_stopping import stop_at
 from jaxdist.run.entry.train_config import train_config
 from jaxdist.run.mesh_layout import read_workers
@@ -172,23 +173,15 @@ def read_all(
     folder: Path | None = None,
 ) -> list[Config]:
     """The config of each run; see `run_all`."""
-    version = None if folder is None else read_data_version(folder, runs)
     return [
         config_file.read(
             path,
             _override_options(arguments, run.arguments),
-            data_version=version,
+            choices={} if folder is None else read_choices(folder / run.name),
             workers=None if folder is None else read_workers(folder / run.name),
         )
         for run in with_progress(runs, f"reading {path} for each run", log)
     ]
-
-
-def read_data_version(folder: Path, runs: Sequence[Member]) -> int | None:
-    """The data version of the runs of a sweep, which new runs take too, so that they can be compared."""
-    names = {run.name for run in runs}
-    folders = [path for path in paths.children(folder) if path.name in names or "=" in path.name]
-    return min(filter(None, map(config_file.read_data_version, folders)), default=None)
 
 
 def _override_options(common: Sequence[str], own: Sequence[str]) -> list[str]:

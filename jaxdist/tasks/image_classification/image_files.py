@@ -18,7 +18,6 @@ from jaxdist.data.readers.held_out_files import mark_untested
 from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.image_classification.shared_images import hold_out_images
-from jaxdist.utils.data_versions import keeps_fault, refuse_new_run
 from jaxdist.utils.result_warnings import warn
 
 __all__ = ["ImageFiles", "load", "load_unlabelled"]
@@ -130,7 +129,7 @@ def load_unlabelled(folder: str | os.PathLike[str]) -> Mapping[str, ImageFiles]:
     _check_decoders(root, files)
     listed = ImageFiles(root, files, np.zeros(len(files), np.int32), ["picture"])
     splits = _select_named_splits(listed)
-    if splits and not keeps_fault(f"it mixes the splits of {root}", corrected_in=3):
+    if splits:
         return splits | {"train": _drop_tested(splits["train"], [splits["test"]])}
 
     held_out = hold_out_images(root, files, listed.labels)
@@ -197,9 +196,6 @@ def _find_splits(root: Path, classes: Sequence[str] | None) -> dict[str, Path]:
         ]
     splits = _select_splits(root, plain_names + others, declared_classes)
 
-    added = list_names([path.name for path in splits.values() if path not in plain.values()], 3)
-    if added and keeps_fault(f"it does not take {added} for a split", corrected_in=3):
-        return plain
     if splits:
         class_names = declared_classes or _list_classes(splits["train"])
         splits = {
@@ -263,9 +259,9 @@ def _check_splits_as_classes(root: Path) -> None:
     if len(data_folders.find_split_folders(names)) < 2:
         suspects = [name for name in suspects if _subfolders(root / name)]
     if _has_test_data(suspects) and len(names) > 1:
-        refuse_new_run(
-            f"{root}: folders that are named like splits would be classes: {list_names(suspects, 3)}",
-            "arrange splits as train/cats/1.jpg and test/cats/2.jpg, or name all classes in classes=(...)",
+        raise Refused(
+            f"{root}: folders that are named like splits would be classes: {list_names(suspects, 3)}; "
+            "arrange splits as train/cats/1.jpg and test/cats/2.jpg, or name all classes in classes=(...)"
         )
 
 
@@ -280,12 +276,12 @@ def _check_shared_subfolders(images: ImageFiles) -> None:
         shared = subfolders
 
     if _has_test_data(shared) or any(map(MASKS.fullmatch, [*shared, *images.classes])):
-        refuse_new_run(
+        raise Refused(
             f"{images.folder}: the classes {list_names(images.classes, 3)} all have the subfolders "
-            f"{list_names(sorted(shared), 3)}, whose images are mixed",
+            f"{list_names(sorted(shared), 3)}, whose images are mixed; "
             f"if these are the real classes, pass a folder such as {images.folder / images.classes[0]}; if "
             "they are splits, arrange them as train/cats/1.jpg and test/cats/2.jpg; if some hold masks, move "
-            "those away; if you mean to mix them, name all classes in classes=(...)",
+            "those away; if you mean to mix them, name all classes in classes=(...)"
         )
 
 

@@ -9,7 +9,7 @@ import numpy as np
 from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.tasks import copies
-from jaxdist.utils.data_versions import keeps_fault
+from jaxdist.utils.data_choices import keep_held_out
 from jaxdist.utils.result_warnings import warn
 
 # A sample decides whether all files are compared. Of more test images it has evenly spread ones, and of more
@@ -21,9 +21,10 @@ TRAINING_IMAGES = 5000
 def hold_out_images(folder: Path, files: Sequence[str], labels: np.ndarray) -> np.ndarray:
     """Marks a fifth of the images of each class for testing. Equal files are on one side."""
     originals = copies.find_equal_files([os.path.join(folder, file) for file in files])
-    return copies.hold_out_with_copies(
+    is_test = copies.hold_out_with_copies(
         originals, labels, lambda rows: split.held_out(labels[rows], one_in=5, seed=0)
     )
+    return keep_held_out("held-out images", list(files), is_test)
 
 
 def list_untested(
@@ -42,8 +43,6 @@ def list_untested(
     is_copy = _mark_copies(train_folder, train_files, test_folder, test_files)
     example = train_folder / train_files[int(is_copy.argmax())]
     found = f"{is_copy.sum():,} training images, such as {example}, are copies of test images"
-    if keeps_fault(found, corrected_in=4):
-        return rows
     if is_copy.all():
         raise Refused(
             f"all {found}: give other test images, or none, so that training images are held out"

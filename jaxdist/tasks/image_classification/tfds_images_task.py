@@ -11,10 +11,8 @@ from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
 from jaxdist.tasks.image_classification.augment import Augmentation
 from jaxdist.tasks.image_classification.images_task import Split, images, name_data_set
-from jaxdist.tasks.stored_runs import support_stored_runs
 
 
-@support_stored_runs
 def tfds_images(
     workers: int,
     *,

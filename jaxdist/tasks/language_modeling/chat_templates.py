@@ -13,7 +13,6 @@ from jaxdist.storage.text_files import as_text
 from jaxdist.tasks.language_modeling.chat_rendering import ChatTemplate
 from jaxdist.tasks.language_modeling.special_tokens import Special
 from jaxdist.type_aliases import StrPath
-from jaxdist.utils import data_versions
 
 # The template for a model that has none. It is exported with the trained model.
 PLAIN = (
@@ -43,8 +42,6 @@ def with_template(tokenizer: Any, choice: StrPath | None, special: Special) -> t
     elif copy.chat_template:
         name = "the model's chat template"
     else:
-        if first and data_versions.keeps_fault(f"its chats do not begin with {first}"):
-            first = ""
         copy.chat_template = first + PLAIN
         name = "a plain chat template, because the model has none"
     end = None if special.last is None else copy.id_to_token(special.last)

@@ -21,7 +21,7 @@ from jaxdist.tasks.language_modeling.examples import Reader
 from jaxdist.tasks.language_modeling.row_stream import Rows, digest_of
 from jaxdist.tasks.language_modeling.special_tokens import plain_copy
 from jaxdist.tasks.language_modeling.token_blocks import Encoding
-from jaxdist.utils import data_versions
+from jaxdist.utils.data_choices import keep_held_out
 
 OPEN_ROWS = 64  # a chat goes into the fullest of these open rows that it fits into
 TRAIN, TEST, COPY = range(3)  # the sides of the split
@@ -95,16 +95,18 @@ def load(
     split = trained.train.digest() if trained else holds_out
     chats, folder = token_cache.load(reader, encoding)
 
-    def arrange() -> Arrays:
-        sides = _choose_sides(chats["digests"], holds_out, trained)
-        return _arrange(chats, sides, context + 1, packs=packs)
+    sides = array_cache.load_or_create(
+        folder / token_cache.make_key(folder.name, "sides", split),
+        lambda: {"sides": _choose_sides(chats["digests"], holds_out, trained)},
+    )["sides"]
+    if holds_out and not trained:
+        sides = np.where(keep_held_out("held-out chats", None, sides == TEST), TEST, TRAIN)
 
     layout = array_cache.load_or_create(
-        folder / token_cache.make_key(folder.name, packs, split), arrange
+        folder / token_cache.make_key(folder.name, packs, digest_of([sides])),
+        partial(_arrange, chats, sides, context + 1, packs=packs),
     )
     totals = reader.counts["totals"] + Counter(json.loads(layout["totals"].tobytes()))
-    if totals["marked_bad"]:
-        data_versions.keeps_fault("it learns answers that are marked as bad")
 
     warnings = reader.list_warnings()
     files = reader.source.files

@@ -20,7 +20,6 @@ from jaxdist.tasks.language_modeling.file_split import TEST_ROWS, Split, split_f
 from jaxdist.tasks.language_modeling.row_stream import Arrays, Rows
 from jaxdist.tasks.language_modeling.sources import Files, Source
 from jaxdist.tasks.language_modeling.special_tokens import Special
-from jaxdist.utils.data_versions import keeps_fault, refuse_new_run
 from jaxdist.utils.result_warnings import warn
 
 # Each figure costs an evaluation, and more files are usually the shards of one data set.
@@ -126,10 +125,10 @@ def _windows(files: Any, how: Reading, *, is_trained: bool = True) -> shards.Win
 def _check_filled(files: Sequence[shards.Shard]) -> None:
     names = [shard.name for shard in files if shards.has_unfilled_block(shard)]
     if names:
-        refuse_new_run(
+        raise Refused(
             f"{list_names(names, 3)}: {shards.BLOCK_TOKENS:,} or more tokens in a row are zero, as in a file "
-            "that was allocated and not filled",
-            "write it again, without padding, because every token is learned",
+            "that was allocated and not filled; "
+            "write it again, without padding, because every token is learned"
         )
 
 
@@ -254,7 +253,7 @@ def read_each_file(
     """The rows of each held-out file that gets a figure of its own, and log messages about the others."""
     if len(whole.files) > MAX_FIGURES:
         return {}, [f"more than {MAX_FIGURES} held-out files get only one figure for all"]
-    if len(whole.files) < 2 or keeps_fault("its held-out files share one figure", corrected_in=4):
+    if len(whole.files) < 2:
         return {}, []
 
     parts = {}

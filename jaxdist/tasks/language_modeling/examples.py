@@ -15,7 +15,6 @@ from jaxdist.tasks.language_modeling.bad_records import BadRecords
 from jaxdist.tasks.language_modeling.chat_records import Chat
 from jaxdist.tasks.language_modeling.sources import Source
 from jaxdist.type_aliases import StrPath
-from jaxdist.utils import data_versions
 
 Columns = tuple[str, ...]
 TEXT, MESSAGES = ("text",), ("messages",)
@@ -60,13 +59,10 @@ class Reader:
         self.source, self.options = source, options
         self.counts: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self.bad_records = BadRecords(options.skip_bad_records)
-        self.follows_marks = data_versions.get_version() != data_versions.FIRST
 
     def make_part_reader(self) -> Reader:
         """A reader for a part of the source. Its bad records are judged when its summary is merged."""
-        reader = Reader(Source([]), self.options._replace(skip_bad_records=sys.maxsize))
-        reader.follows_marks = self.follows_marks
-        return reader
+        return Reader(Source([]), self.options._replace(skip_bad_records=sys.maxsize))
 
     def summarize(self) -> dict[str, Any]:
         """What has been found, as JSON."""
@@ -138,14 +134,12 @@ class Reader:
                 raise Refused(f'it has no list of "messages"; {chat_records.EXPECTED}')
             if preferences.is_marked_bad(record.value):
                 totals["marked_bad"] += 1
-                if self.follows_marks:
-                    return None
+                return None
 
             chat = chat_records.chat_of(record.value, columns)
             for answer in preferences.find_bad_answers(chat):
                 totals["marked_bad"] += 1
-                if self.follows_marks:
-                    answer["weight"] = 0
+                answer["weight"] = 0
             example = convert(chat)
 
             if "label" not in columns:
@@ -165,7 +159,7 @@ class Reader:
             messages.append(
                 f"{self.bad_records.count:,} bad records are skipped: {self.bad_records.describe()}"
             )
-        if bad_answers and self.follows_marks:
+        if bad_answers:
             messages.append(
                 f"{self.source.name}: {bad_answers:,} answers that are marked as bad are left out"
             )
@@ -211,8 +205,7 @@ class Reader:
             raise Refused(f'{what}; expected records such as {{"{(named or known[0])[0]}": ...}}')
         for columns in [named] if named else known:
             if fields.get(columns[0]) is not None and fields.get(columns[-1]) is not None:
-                if self.follows_marks:
-                    preferences.check_answer(fields, columns)
+                preferences.check_answer(fields, columns)
                 return columns
         preferences.reject_pair(fields)
         for columns in [named] if named else known:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxdist.data.readers.file_search import list_names
-from jaxdist.utils import data_versions
+from jaxdist.utils.data_choices import keep_indices
 from jaxdist.utils.result_warnings import warn
 
 TEST_ROWS = 1024  # the most windows that are held out of a source, and evaluated by default
@@ -63,12 +63,26 @@ def split_files(
     The tokens that fill no window are the last ones. With `may_shift` they are the first ones, if that saves
     a short last file.
     """
-    starved = files.find_starved(training_size * context + 1)
-    if not starved or data_versions.keeps_fault(
-        f"it leaves out most or all of {list_names(starved, 3)}"
-    ):
+    windows = (int(files.bounds[-1]) - 1) // context
+    offset_and_windows = np.zeros(0, np.int64)
+    if files.find_starved(training_size * context + 1):
+        offset_and_windows = _choose_split(files, context, training_size, may_shift=may_shift)
+    offset_and_windows = keep_indices(
+        "held-out windows",
+        (files.bounds.tolist(), int(context), int(training_size)),
+        offset_and_windows,
+        count=max(windows, context) + 1,
+    )
+    if not len(offset_and_windows):
         return None
+    held_out = offset_and_windows[1:]
+    return Split(int(offset_and_windows[0]), held_out, windows - len(held_out))
 
+
+def _choose_split(
+    files: FileSpans, context: int, training_size: int, *, may_shift: bool
+) -> np.ndarray:
+    """The offset of a split, followed by its held-out windows."""
     windows, leftover = divmod(int(files.bounds[-1]) - 1, context)
     sizes = np.diff(files.bounds)
     offset = leftover if may_shift and sizes[-1] < 2 * leftover < sizes[0] else 0
@@ -85,7 +99,7 @@ def split_files(
             f"files that are too short to be split into rows of {context:,} tokens are not trained on: "
             f"{list_names(lost, 5)}; write a smaller context, or name other files in held_out="
         )
-    return Split(offset, held_out, windows - len(held_out))
+    return np.append(offset, held_out)
 
 
 def _choose_windows(bounds: np.ndarray, context: int, *, count: int) -> np.ndarray:

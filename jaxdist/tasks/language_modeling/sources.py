@@ -21,7 +21,7 @@ from jaxdist.errors import Refused
 from jaxdist.storage import home
 from jaxdist.tasks.language_modeling.tfds_texts import TfdsSplit
 from jaxdist.type_aliases import StrPath
-from jaxdist.utils import data_versions, terminal
+from jaxdist.utils import terminal
 from jaxdist.utils.result_warnings import warn
 
 Files = StrPath | Sequence[StrPath]
@@ -126,7 +126,7 @@ def find(given: Any, *, option: str = "file", is_trained: bool = True) -> Source
         chosen_files.update(folder / name for name in selected)
         return selected
 
-    matches = find_files(named, select=select, is_wanted=_is_wanted)
+    matches = find_files(named, select=select)
     files = [Path(match.path) for match in matches]
     if is_trained:
         test_splits = find_test_splits([*map(str, files)], {*map(str, chosen_files)})
@@ -150,27 +150,19 @@ def _warn_of_left_out(folder: Path, selected: list[str], others: list[str]) -> N
         )
 
 
-def _is_wanted(name: str) -> bool:
-    return not SIDE_FILE.match(name) or data_versions.keeps_fault(f"it also reads {name!r}")
-
-
 def _select_split(folder: Path, names: list[str], option: str) -> list[str]:
     """The files of the split that an option wants."""
     if option == "tokens":
         raise Refused(f"tokens={str(folder)!r} is a folder: write {str(folder / '*.bin')!r}")
     names = [name for name in names if not data_folders.NOT_DATA.fullmatch(Path(name).name)]
-    names = [name for name in names if _is_wanted(Path(name).name)]
+    names = [name for name in names if not SIDE_FILE.match(Path(name).name)]
     names = data_folders.drop_earlier_saves(folder, names)
     if not names:
         raise Refused(f"{option}={str(folder)!r} is a folder without data: {records.EXPECTED}")
 
     splits: dict[str, list[str]] = {"train": [], "other": [], "validation": [], "test": []}
-    name_split = split_names.name_split
-    mistaken = [x for x in names if name_split(x) != split_names.name_split_by_words(x)]
-    if mistaken and data_versions.keeps_fault(f"it takes {list_names(mistaken, 3)} for a split"):
-        name_split = split_names.name_split_by_words
     for name in names:
-        splits[name_split(name)].append(name)
+        splits[split_names.name_split(name)].append(name)
     if option == "held_out":
         return splits["validation"] or splits["test"] or names
     if splits["train"] and splits["other"]:

@@ -84,7 +84,7 @@ def load(
     source, options = reader.source, reader.options
     rows = _scan_rows(source.rows)
     versions = [_find_version(file) for file in source.files] or [(rows.digest, ())]
-    settings = options.columns, options.encoding, reader.follows_marks, records.PART_SIZE, FORMAT
+    settings = options.columns, options.encoding, records.PART_SIZE, FORMAT
     family = _find_root(options.cache) / f"{encoding.name}-{make_key(settings, encoding.about)}"
     name = source.files[0].name[:60] if source.files else "records"
     folder = family / f"{name}-{make_key(versions)}"

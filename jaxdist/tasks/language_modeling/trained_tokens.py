@@ -12,7 +12,6 @@ from jaxdist.models.pretrained.tokenizer_settings import plain
 from jaxdist.tasks.language_modeling import chat_templates, special_tokens
 from jaxdist.tasks.language_modeling.language_models import Lora, has_adapter
 from jaxdist.type_aliases import Params
-from jaxdist.utils.data_versions import refuse_new_run
 
 
 def added(
@@ -60,10 +59,10 @@ def remarks(
     frozen = [x for x in closing if x not in trained]
     unlearnable = [tokenizer.id_to_token(x) for x in frozen if _is_repeated(table, x)]
     if unlearnable:
-        refuse_new_run(
+        raise Refused(
             f"answers end with {' or '.join(unlearnable)}, whose embedding equals that of another token, and "
-            "LoRA freezes the embeddings",
-            f"so that the model learns to stop, write lora_tokens={unlearnable!r}",
+            "LoRA freezes the embeddings; "
+            f"so that the model learns to stop, write lora_tokens={unlearnable!r}"
         )
 
     untrained = [tokenizer.id_to_token(x) for x in frozen if x not in special_tokens.stops(model)]

@@ -13,7 +13,6 @@ from jaxdist.data.readers.encodings import as_utf8
 from jaxdist.data.readers.file_search import walk_folder
 from jaxdist.errors import Refused
 from jaxdist.storage import home
-from jaxdist.utils import data_versions
 
 KINDS = (".mo", ".po", ".json")
 ARCHIVES = (".whl", ".zip")
@@ -58,8 +57,6 @@ def find(path: str | os.PathLike[str]) -> Iterator[Catalogue]:
         return
     # A language may be a link to another, so a catalog counts under each of its names.
     files = sorted(root / name for name in walk_folder(root)) if root.is_dir() else [root]
-    if root.is_dir() and data_versions.get_version() == data_versions.FIRST:
-        files = sorted(root.rglob("*"))  # It has hidden folders, and no linked ones.
     files = [file for file in files if file.is_file()]
     for file in files:
         if file.suffix in ARCHIVES:

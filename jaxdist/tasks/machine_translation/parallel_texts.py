@@ -7,6 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, NamedTuple
 
+import numpy as np
+
 from jaxdist.data import tfds
 from jaxdist.data.readers import table_files as files
 from jaxdist.data.readers.byte_streams import read_content, strip_compression
@@ -20,7 +22,7 @@ from jaxdist.storage import home
 from jaxdist.tasks.machine_translation import catalogues
 from jaxdist.tasks.machine_translation.catalogues import Catalogue
 from jaxdist.type_aliases import StrPath
-from jaxdist.utils.data_versions import keeps_fault
+from jaxdist.utils.data_choices import keep_indices
 from jaxdist.utils.result_warnings import warn
 
 __all__ = ["ParallelTexts", "held_out", "load", "words"]
@@ -133,7 +135,10 @@ def held_out(translations: Mapping[str, Mapping[str, str]]) -> list[str]:
         if words(text) and words(text) not in seen:
             seen.add(words(text))
             chosen.append(text)
-    return chosen[: min(len(chosen) // ONE_IN, MOST)]
+    places = {text: place for place, text in enumerate(common)}
+    indices = np.array([places[text] for text in chosen[: min(len(chosen) // ONE_IN, MOST)]], int)
+    indices = keep_indices("held-out translations", len(common), indices, count=len(common))
+    return [common[i] for i in indices.tolist()]
 
 
 def words(text: str) -> str:
@@ -238,9 +243,8 @@ def _aligned(
 
 def _pair_files(sources: list[str], targets: list[str]) -> list[tuple[str, str]]:
     """Pairs the files of two languages: news.en with news.de, and books.en with books.de."""
-    is_one_pair = len(sources) == len(targets) == 1
-    if is_one_pair or keeps_fault("it reads only the last file of each language"):
-        return [(sources[-1], targets[-1])]
+    if len(sources) == len(targets) == 1:
+        return [(sources[0], targets[0])]
 
     by_stem = {strip_compression(path).with_suffix(""): path for path in sources}
     pairs = []

@@ -10,7 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 
 from jaxdist import data, models
-from jaxdist.adapter.networks import add_penalty, call_compiled, takes_train
+from jaxdist.adapter.networks import add_penalty, call_compiled
 from jaxdist.data.readers.held_out_files import mark_untested
 from jaxdist.errors import Refused
 from jaxdist.execution.loss.mixed_precision import keep_targets
@@ -29,7 +29,6 @@ from jaxdist.tasks.object_detection.prepared_boxes import PreparedBoxes
 from jaxdist.tasks.stored_runs import support_stored_runs
 from jaxdist.type_aliases import Params
 from jaxdist.utils.arguments import check_count
-from jaxdist.utils.data_versions import keeps_fault
 
 Path = str | os.PathLike[str]
 # The default side in pixels of composed pages and of other images; the number of test pages and of images in
@@ -276,18 +275,11 @@ def _task(
     if model is None:
         model, learned, colors = _detector(pretrained, len(classes), shape)
     functions = classifier(model, shape, field="image", white=255, **colors)
-    skips_training_mode = takes_train(model) and keeps_fault(
-        "it calls the model with train=False", corrected_in=3
-    )
 
     @keep_targets("box")
     def loss_fn(params: Params, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
         batch = mirrored(batch, key) if mirror else batch
-        maps: Any
-        if skips_training_mode:
-            maps, updates = functions.logits(params, batch), {}
-        else:
-            maps, updates = functions.train(params, batch["image"], key)
+        maps, updates = functions.train(params, batch["image"], key)
         centers, sides = detection_loss(maps, batch, pictures.boxes)
         loss, updates = add_penalty(centers + sides, updates)
         return loss, {"center_loss": centers, "side_loss": sides, **updates}
@@ -322,6 +314,6 @@ def _task(
         predict=predict,
         example=np.zeros((1, *shape), np.uint8),
         metadata={"classes": [*classes], "side": shape[0]},
-        mutable=() if skips_training_mode else functions.mutable,
+        mutable=functions.mutable,
         read=pictures.read,
     )

@@ -17,7 +17,6 @@ from jaxdist import limits
 from jaxdist.data import tfds
 from jaxdist.data.readers import table_files as files
 from jaxdist.data.readers.cells import Cells, plain
-from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder
 from jaxdist.data.readers.type_inference import Locale, as_text, infer_types
 from jaxdist.data.tfds_reading.arrays import load_class_names
@@ -29,7 +28,7 @@ from jaxdist.tasks.tables import file_checks, label, summary
 from jaxdist.tasks.tables.joined import Joined, common_kinds, join, possible_kinds
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.workers import without_branches
-from jaxdist.utils.data_versions import keeps_fault
+from jaxdist.utils.data_choices import keep_held_out
 from jaxdist.utils.result_warnings import warn
 
 __all__ = ["RatedTexts", "SOURCES", "held_out", "prepared", "table", "vader"]
@@ -249,8 +248,7 @@ def _name_classes(path: Path, name: str, count: int) -> tuple[str, ...]:
     names = tuple(complete_names(load_class_names(Folder(path, name), "label"), count))
     if names in (default, ("neg", "pos")) or all(map(str.isdecimal, names)):
         return default
-    is_kept = keeps_fault(f"it calls the classes {list_names(default, 3)}", corrected_in=3)
-    return default if is_kept else names
+    return names
 
 
 def _choose_test_split(path: Path, name: str) -> str:
@@ -275,7 +273,9 @@ def held_out(groups: Sequence[str], source: np.ndarray) -> np.ndarray:
     >>> held_out(["a", "b", "a", "c", "d", "e"], np.zeros(6, int)).tolist()
     [False, False, False, True, False, False]
     """
-    return text_hashes.held_out(groups, source, one_in=ONE_IN)
+    return keep_held_out(
+        "held-out texts", None, text_hashes.held_out(groups, source, one_in=ONE_IN)
+    )
 
 
 def _apart(texts: RatedTexts) -> RatedTexts:

@@ -39,7 +39,6 @@ from jaxdist.tasks.tables.joined import (
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.label_values import LabelValue, find_label_values
 from jaxdist.tasks.tables.workers import Shares, shares, strata_of, without_branches
-from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import ignore_warnings
 
 # `exchange(name, value)` all-gathers a JSON value from the processes that read files of their own.
@@ -375,7 +374,7 @@ def _drop_mark_classes(label: Column) -> Column:
     """A site must declare its label to send the classes, and does not mean by it that NA is one."""
     marks = MISSING - NAMES
     classes = [text for text in label.cells.texts if text.casefold() in marks]
-    if not classes or keeps_fault(f"{classes[0]} is a class of the label", corrected_in=4):
+    if not classes:
         return label
     return label._replace(cells=mark_missing(label.cells, marks), marks=(*label.marks, *classes))
 

@@ -2,7 +2,6 @@
 
 import hashlib
 import math
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -21,7 +20,6 @@ from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.persons import Persons, group_rows, identify_persons
 from jaxdist.tasks.tables.summary import shown
 from jaxdist.tasks.tables.workers import Shares
-from jaxdist.utils.data_versions import refuse_new_run
 
 
 class DeclaredTable(NamedTuple):
@@ -78,7 +76,7 @@ def load(
     persons = None
     size = f"{len(files):,} rows"
     if person is None:
-        unit = _describe_row(sheets[:for_training])
+        unit = "row"
         _check_tables_differ(sheets[:for_training], every)
     else:
         unit = f"person (all rows with the same {person.name})"
@@ -92,10 +90,10 @@ def load(
         size += f"{person.rows} rows of each in a step"
         shared = np.intersect1d(test_owners, owners[persons.rows[persons.starts]])
         if len(shared):
-            refuse_new_run(
-                f"persons with both training and test rows: {len(shared):,}",
+            raise Refused(
+                f"persons with both training and test rows: {len(shared):,}; "
                 "the test metrics have no noise, so give each person to one side; to evaluate on these rows "
-                f"all the same, remove the column {person.name} from the test table",
+                f"all the same, remove the column {person.name} from the test table"
             )
 
     dataset = Dataset(
@@ -147,13 +145,6 @@ def _find_loose_range(target: Feature, labels: np.ndarray) -> Iterator[str]:
         )
 
 
-def _describe_row(sheets: Sequence[Sheet]) -> str:
-    """The unit without persons. A run of release 0.4 still reads a file once for each matching pattern."""
-    readings = Counter(sheet.path for sheet in sheets if sheet.path)
-    most = max(readings.values(), default=1)
-    return "row" if most == 1 else f"copy of a row (this run reads a row up to {most} times)"
-
-
 def _check_tables_differ(sheets: Sequence[Sheet], encoded: np.ndarray) -> None:
     names: dict[bytes, str] = {}
     start = 0
@@ -162,11 +153,10 @@ def _check_tables_differ(sheets: Sequence[Sheet], encoded: np.ndarray) -> None:
             np.ascontiguousarray(encoded[start : start + sheet.rows]).data
         ).digest()
         if digest in names and sheet.rows > 1:
-            refuse_new_run(
-                f"{sheet.name} repeats the rows of {names[digest]}, and an epsilon holds only for one copy",
-                "leave it out, or name the person in the schema, as in patient = {person = true}",
+            raise Refused(
+                f"{sheet.name} repeats the rows of {names[digest]}, and an epsilon holds only for one copy; "
+                "leave it out, or name the person in the schema, as in patient = {person = true}"
             )
-            return
         names[digest] = sheet.name
         start += sheet.rows
 

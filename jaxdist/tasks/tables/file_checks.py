@@ -8,7 +8,7 @@ from jaxdist.data.readers import data_folders
 from jaxdist.data.readers.cells import Cells
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder
-from jaxdist.utils.data_versions import refuse_new_run
+from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
 
 
@@ -37,10 +37,10 @@ def check_hidden_labels(sheets: Sequence[Sheet], labels: Cells, *, name: str) ->
     # If each class has a file of its own, -1 is one of them.
     has_mixed_table = any(len(np.unique(part)) > 1 for part in labeled)
     if has_mixed_table and others[0] >= 0 and placeholder not in others:
-        refuse_new_run(
+        raise Refused(
             f"{name} is -1 in all rows of {list_names(hidden, 3)} and in no other training row, as hidden "
-            "labels are",
-            'write missing=["-1"] to leave these rows out; if -1 is a class, put all rows into one table',
+            "labels are; "
+            'write missing=["-1"] to leave these rows out; if -1 is a class, put all rows into one table'
         )
 
 

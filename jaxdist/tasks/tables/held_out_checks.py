@@ -10,7 +10,6 @@ from jaxdist.errors import Refused
 from jaxdist.tasks import copies, overlap
 from jaxdist.tasks.tables.joined import Joined
 from jaxdist.tasks.tables.label import Label
-from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
 USE_LABELS = "give test rows with their labels, or none, so that training rows are held out"
@@ -49,8 +48,6 @@ def mark_tested_rows(joined: Joined, is_test: np.ndarray) -> np.ndarray:
     originals = copies.find_equal_rows(columns, len(is_test))
     is_tested = ~is_test & np.isin(originals, originals[is_test])
     found = f"{np.count_nonzero(is_tested):,} training rows are also in the test table"
-    if keeps_fault(found, corrected_in=4):
-        return np.zeros_like(is_test)
     if (is_tested | is_test).all():
         raise Refused(
             f"all {found}: give other test rows, or none, so that training rows are held out"

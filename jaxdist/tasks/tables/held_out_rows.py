@@ -8,6 +8,7 @@ from jaxdist.data import split
 from jaxdist.data.readers.cells import Cells
 from jaxdist.tasks import copies
 from jaxdist.tasks.tables import fitting
+from jaxdist.utils.data_choices import keep_held_out
 
 # One row in ONE_IN is held out for testing, but at most about MOST rows per worker.
 ONE_IN = 5
@@ -51,7 +52,7 @@ def hold_out_rows(
         is_test[known] = copies.hold_out_with_copies(
             originals, classes * len(sizes) + owners, choose
         )
-    return is_test
+    return keep_held_out("held-out rows", int(seed), is_test)
 
 
 def _select_seen(cells: Cells, rows: np.ndarray) -> np.ndarray:

@@ -13,7 +13,6 @@ from jaxdist.tasks.tables.concealment import conceal, conceal_files
 from jaxdist.tasks.tables.dataset import COLUMNS, KINDS, Dataset
 from jaxdist.tasks.tables.joined import WORDS
 from jaxdist.tasks.tables.summary import shown
-from jaxdist.utils import data_versions
 
 # The fields of a task that follow from the encoding, besides its stream and its evaluations.
 FITTED = "init", "loss_fn", "predict", "example", "check", "report", "meaning"
@@ -144,8 +143,6 @@ def _check_pairs_of_classes(every: Mapping[int, Any]) -> None:
     pairs = {frozenset(map(spelling, names)): number for number, names in classes.items()}
     pairs = {pair: number for pair, number in pairs.items() if len(pair) > 1}
     if len(pairs) < 2 or any(len(pair) > 2 for pair in pairs):
-        return
-    if data_versions.keeps_fault("the sites have other pairs of classes", corrected_in=4):
         return
     first, second, *_ = pairs.values()
     raise Refused(

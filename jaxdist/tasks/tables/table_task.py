@@ -28,8 +28,8 @@ from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.persons import Persons, make_person_loss, read_persons
 from jaxdist.tasks.tables.report import report
 from jaxdist.type_aliases import Params
-from jaxdist.utils import data_versions
 from jaxdist.utils.arguments import check_count
+from jaxdist.utils.data_choices import repeat_choices
 from jaxdist.utils.result_warnings import warn
 
 
@@ -171,7 +171,7 @@ def table(
         _check_declared(
             how._asdict() | {"categories": categories, "files_of_process": files_of_process}
         )
-        merged = _count_merged_workers(reading["workers"]) if merge_workers else 1
+        merged = reading["workers"] if merge_workers else 1
         reading["workers"] //= merged
         if batch_size is not None:
             how = how._replace(batch_size=merged * check_count("batch_size", batch_size))
@@ -196,7 +196,7 @@ def table(
     make_exchange = partial(
         among_sites.SiteExchange, declared=shared_columns, classes_differ=classes_differ
     )
-    make_site_task = partial(_of_site, read, how, make_exchange, data_versions.get_version())
+    make_site_task = partial(_of_site, read, how, make_exchange)
     return task._replace(
         for_site=partial(among_sites.refitted, task, make_site_task),
         not_shareable=loaded.not_shareable,
@@ -214,13 +214,6 @@ class _Training(NamedTuple):
     personal: bool
     trained: Any
     class_weights: bool
-
-
-def _count_merged_workers(workers: int) -> int:
-    fault = f"they are split over {workers} workers, each of which adds the whole noise"
-    if workers == 1 or data_versions.keeps_fault(fault, corrected_in=3):
-        return 1
-    return workers
 
 
 def _check_declared(options: Mapping[str, Any]) -> None:
@@ -300,7 +293,9 @@ def _of_process(
     """The task of a process with files of its own."""
     process = coordinator.rank_and_size()[0]
     exchange = partial(_exchange, shared_columns)
-    loaded = read(site=f"process_{process}", exchange=exchange, is_shared=True)
+    # A run has one record, and that could not tell the choices of two processes apart.
+    with repeat_choices({}):
+        loaded = read(site=f"process_{process}", exchange=exchange, is_shared=True)
     names = [name for site in loaded.sites for name in site["names"]]
     _check_sites(loaded.sites, names, how.batch_size)
     task = _task(loaded, how, exchange, first=process * len(loaded.shares.names))
@@ -311,14 +306,12 @@ def _of_site(
     read: Callable[..., Dataset],
     how: _Training,
     make_exchange: Callable[[Site], among_sites.SiteExchange],
-    data_version: int,
     site: Site,
 ) -> Task:
     """The task of the workers of a site, with the encoding of all sites."""
     among = make_exchange(site)
     name = f"site_{site.site}" if how.personal and not how.by else None
-    with data_versions.use_version(data_version):
-        loaded = among.of_site(read(site=name, exchange=among))
+    loaded = among.of_site(read(site=name, exchange=among))
     task, rows = _task(loaded, how, among), [len(x) for x in loaded.shares.train]
     stream: Any = task.stream
     if how.batch_size is None:  # A full batch weights the workers of this site by itself.

@@ -15,7 +15,6 @@ from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.data.readers.type_inference import MANY, as_names
 from jaxdist.data.split_names import TEST, VALIDATION
 from jaxdist.errors import Refused
-from jaxdist.utils import data_versions
 from jaxdist.utils.result_warnings import warn
 
 FILE = "file"  # with this value of `by` each file is a worker, if no column has the name
@@ -70,9 +69,9 @@ def _name_workers(sheets: Sequence[Sheet]) -> list[str]:
     if names == full_names:
         return names
 
-    namesakes = list_names([sheet.name for sheet in sheets if sheet.prefix], 4)
     if len(set(names)) == 1:
-        return names if data_versions.keeps_fault(f"{namesakes} are one worker") else full_names
+        return full_names
+    namesakes = list_names([sheet.name for sheet in sheets if sheet.prefix], 4)
     # 2023/north.csv and 2024/north.csv may well have one owner.
     warn(
         f'with by="file", files of the same name are one worker: {namesakes}; to keep them apart, name '

@@ -24,7 +24,6 @@ TOGETHER = {
     "ef21": lambda x: jd.all_reduce(x, compressor=jd.compress.ef21(TOP)),
     "power_sgd": lambda x: jd.all_reduce(x, reducer=jd.compress.power_sgd(1)),
     "demo": lambda x: jd.demo(x, chunk=4, keep=2),
-    "sign_majority, positive": lambda x: jd.sign_majority(x, sign_of_zero="positive"),
     "noise_scale": jd.noise_scale,
     "adascale": jd.adascale,
 }

@@ -26,6 +26,7 @@ import tarfile
 from functools import partial
 from importlib.metadata import entry_points
 from pathlib import Path
+from unittest import mock
 
 import cases
 import jax
@@ -37,6 +38,7 @@ from support.joint_jobs import together
 
 import jaxdist as jd
 from jaxdist.storage.metric_records import MEASURED, read_metrics
+from jaxdist.tasks import copies
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob("*/expected.json"))
@@ -92,6 +94,11 @@ def unpack_data(folder):
         archive.extractall(folder, filter="data")
 
 
+def separate_copies():
+    """Splits tables as releases up to 0.7.0 did, so that their runs can be compared with their records."""
+    return mock.patch.object(copies, "needs_new_split", return_value=False)
+
+
 def shell(*words, code=0):
     """Runs a command, which must end with this exit code, in this process; returns its output."""
     command = next(x for x in entry_points(group="console_scripts") if x.name == "jaxdist").load()
@@ -136,9 +143,9 @@ def model_of(folder):
     }
 
 
-def script(run, config, **keywords):
+def script(run, config, *, resume="auto", **keywords):
     """Trains or resumes a run with `jd.train`, as a script does; returns its last step."""
-    return jd.train(runpy.run_path(str(config))["experiment"](**keywords), run).step
+    return jd.train(runpy.run_path(str(config))["experiment"](**keywords), run, resume=resume).step
 
 
 def meet(folder, prefix="", **other_options):

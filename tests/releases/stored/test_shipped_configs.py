@@ -11,7 +11,17 @@ import pytest
 from cases import sample
 from runs import CONFIGS
 from shipped_runs import ARCHIVE, RUNS, STEP, SWEEP
-from stored_runs import RELEASES, STOP, assert_same, expected, lines, shell, unpack, unpack_data
+from stored_runs import (
+    RELEASES,
+    STOP,
+    assert_same,
+    expected,
+    lines,
+    separate_copies,
+    shell,
+    unpack,
+    unpack_data,
+)
 
 import jaxdist as jd
 from jaxdist.cli.main import main
@@ -20,7 +30,6 @@ from jaxdist.run.config.recorded_options import Options, convert
 from jaxdist.storage.metric_records import MEASURED
 
 WITHOUT_FINGERPRINT = "bf92eb5", "357d14c", "b5f7793"
-pytestmark = [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +38,7 @@ def _in_the_folder_of_the_runs(tmp_path, monkeypatch, standard_promotion):
     with tarfile.open(ARCHIVE) as archive:
         archive.extractall(tmp_path, filter="data")
     monkeypatch.chdir(tmp_path)
-    with jax.numpy_rank_promotion("allow"):
+    with jax.numpy_rank_promotion("allow"), separate_copies():
         yield
 
 

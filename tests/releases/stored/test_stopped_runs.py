@@ -18,6 +18,7 @@ from stored_runs import (
     model_of,
     read_spent,
     script,
+    separate_copies,
     shell,
     train_loops,
     unpack,
@@ -26,8 +27,6 @@ from stored_runs import (
 
 import jaxdist as jd
 
-pytestmark = [pytest.mark.filterwarnings("ignore:this run keeps its data .* have a copy")]
-
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
     (release, name)
@@ -35,6 +34,10 @@ STOPPED = [
     for name, then in expected(release).items()
     if "model" in then and name not in JOBS
 ]
+# Their tables have copies, which these releases put on both sides of the split.
+OF_OTHER_SPLIT = [x for x, name in STOPPED if name == "table" and x != "c5a4b9f"]
+# This run has no digest of its data, and its first steps cannot be repeated either.
+STOPPED.remove(("b5f7793", "table"))
 STOPPED_IN_CI = [x for x in STOPPED if x[1] in ("parts", "global_batches", "lora_on_chats")]
 JOINT = sorted({(x, JOBS[name]) for x in RELEASES for name in expected(x) if name in JOBS})
 # Every release once, the sites with a message in flight of one, and those with tables of one.
@@ -56,9 +59,53 @@ def _as_users_have_it(tmp_path, monkeypatch, standard_promotion):
     jax.config.update("jax_numpy_rank_promotion", before)
 
 
+@pytest.fixture
+def _with_separate_copies():
+    with separate_copies():
+        yield
+
+
+@pytest.mark.parametrize("release", sample(OF_OTHER_SPLIT, ["385db9b"]))
+@pytest.mark.medium
+def test_a_run_with_another_split_opens_and_continues_by_force_without_a_test(
+    release, tmp_path, capsys
+):
+    run, config = unpack(release, "table", tmp_path)
+    begun = lines(run)
+    shell("export", run, "--step", jd.checkpoint.steps(run / "checkpoints")[-1], "--to", "copy")
+    assert_same(expected(release)["table"]["model"], model_of("copy"))
+    shell("eval", run, "--config", config, code=2)
+    assert "no evaluation is recorded" in capsys.readouterr().err
+
+    words = json.loads((run / "experiment.json").read_text("utf-8"))["arguments"]
+    shell("train", config, *words, "--workdir", run, code=2)
+    assert "read these files differently" in capsys.readouterr().err
+    with pytest.warns(jd.ResultWarning, match="no longer evaluated"):
+        shell("train", config, *words, "--workdir", run, "--resume", "force")
+    assert lines(run)[: len(begun)] == begun
+    assert lines(run)[-1]["step"] == 24
+    assert not any("test/auc" in line for line in lines(run))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*no longer evaluated")
+def test_sites_with_another_split_continue_by_force_without_a_test(tmp_path):
+    runs = [unpack("385db9b", name, tmp_path)[0] for name in MEETINGS["hospitals"][2]]
+    unpack("385db9b", "hospitals", tmp_path)
+    begun = [len(lines(run)) for run in runs]
+    meet("hospitals", categories=(), resume="force")
+    for run, count in zip(runs, begun, strict=True):
+        assert lines(run)[-1]["step"] == 40
+        assert not any("test/" in name for line in lines(run)[count:] for name in line)
+
+
 @pytest.mark.parametrize(("release", "name"), sample(STOPPED, STOPPED_IN_CI))
 @pytest.mark.medium
-def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(release, name, tmp_path):
+def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(
+    release, name, tmp_path, request
+):
+    if name == "table" and release in OF_OTHER_SPLIT:
+        request.getfixturevalue("_with_separate_copies")
     run, config = unpack(release, name, tmp_path)
     then, begun = expected(release)[name], lines(run)
     assert_same(then["lines"][: len(begun)], begun)
@@ -96,7 +143,8 @@ def test_stopped_sites_that_meet_in_a_folder_resume_together(release, folder, tm
     for name, run in jobs.items():
         assert_same(expected(release)[name]["model"], model_of(run))
     if (release, folder) == ("385db9b", "hospitals"):  # They began without declaring their texts.
-        meet(folder, categories=())
+        with separate_copies():
+            meet(folder, categories=())
     else:
         meet(folder)
     for name, run in jobs.items():

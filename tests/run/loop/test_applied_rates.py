@@ -70,15 +70,6 @@ def test_the_schedule_of_a_server_lasts_for_the_whole_run(tmp_path):
     np.testing.assert_allclose(history["learning_rate"], falling(range(STEPS)), atol=1e-6)
 
 
-@pytest.mark.slow
-@pytest.mark.essential
-def test_a_schedule_may_count_pushes(tmp_path):
-    schedule = optax.linear_schedule(1.0, 0.0, WORKERS * STEPS)
-    algorithm = jd.downpour(optax.sgd(schedule), clock=CLOCK, schedule_unit="pushes")
-    outcome = train(tmp_path, algorithm, schedule)
-    np.testing.assert_allclose(outcome.history["learning_rate"], falling(range(STEPS)), atol=1e-6)
-
-
 @pytest.mark.medium
 @pytest.mark.parametrize(
     "make",

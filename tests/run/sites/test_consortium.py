@@ -3,7 +3,6 @@
 import contextlib
 import dataclasses
 import json
-import runpy
 import shlex
 import shutil
 from functools import partial
@@ -35,7 +34,6 @@ from jaxdist.sites.folder.history_summary import Contribution
 from jaxdist.sites.identity.site_facts import check_consortium
 from jaxdist.sites.settings import read_keys
 from jaxdist.storage import lease, paths
-from jaxdist.utils import data_versions
 
 pytestmark = [
     pytest.mark.usefixtures("standard_promotion"),
@@ -373,24 +371,6 @@ def test_a_private_site_waits_for_a_partner_which_needs_privacy_too(capsys):
     *_, private_row, open_row = capsys.readouterr().out.splitlines()
     assert private_row.endswith("epsilon 1, delta 1e-05")
     assert open_row.endswith("none")
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("_hospitals")
-def test_a_stored_private_table_keeps_its_workers():
-    options = {
-        "file": ("a.csv",),
-        "label": "ill",
-        "schema": "all.toml",
-        "epsilon": 1.0,
-        "steps": 20,
-    }
-    experiment = partial(runpy.run_path(TABLE)["experiment"], **options)
-    with pytest.warns(jd.ResultWarning, match="over 4 workers"), data_versions.use_version(2):
-        jd.train(experiment(), "run")
-    assert experiment().workers == 1
-    with pytest.warns(jd.ResultWarning, match="over 4 workers"):
-        assert jd.train(experiment(), "run").finished
 
 
 @pytest.mark.slow

@@ -9,8 +9,6 @@ from PIL import Image
 
 import jaxdist as jd
 from jaxdist.tasks.image_classification import image_files
-from jaxdist.tasks.stored_runs import restore_task
-from jaxdist.utils import data_versions
 
 
 def write(folder, **pictures):
@@ -156,8 +154,6 @@ def test_a_folder_of_test_images_is_trained_on_only_if_the_classes_are_named(fol
         image_files.load(tmp_path)
     classes = sorted({name.split("/")[0] for name in folders.split()})
     assert image_files.load(tmp_path, classes=classes)["train"].classes == classes
-    with data_versions.use_version(3), pytest.warns(jd.ResultWarning):
-        assert image_files.load(tmp_path)["train"].classes == classes
 
 
 def test_a_class_may_have_the_word_train_in_its_name(tmp_path):
@@ -234,15 +230,3 @@ def test_a_misspelled_class_of_a_split_is_rejected_whatever_the_split_is_called(
     write(tmp_path / "test_set", cats=1, dog=1)
     with pytest.raises(jd.Refused, match="test_set has images of 'dog'"):
         image_files.load(tmp_path)
-
-
-@pytest.mark.filterwarnings("ignore:.*copies of test images", "ignore:.*have a copy")
-def test_a_run_of_an_earlier_release_keeps_its_split(tmp_path):
-    write(tmp_path / "train", cats=5, dogs=5)
-    (tmp_path / "eval" / "cats").mkdir(parents=True)
-    Image.new("L", (9, 8), 255).save(tmp_path / "eval" / "cats" / "white.png")
-    task = jd.tasks.image_folder(tmp_path, model=jd.models.MLP(), side=4, batch_size=2)
-    assert len(restore_task(task, data_versions.NEWEST).stream.source) == 10
-    for version in (1, 2):
-        with pytest.warns(jd.ResultWarning, match="it does not take eval for a split"):
-            assert len(restore_task(task, version).stream.source) == 8

@@ -72,14 +72,10 @@ def test_skipping_is_no_fix_if_no_record_is_usable():
         },
     ],
 )
-def test_an_answer_that_is_marked_as_bad_is_not_learned(bad, tmp_path, monkeypatch):
+def test_an_answer_that_is_marked_as_bad_is_not_learned(bad, tmp_path):
     records = [bad, *({"prompt": str(i), "completion": "good", "label": True} for i in range(5))]
     with pytest.warns(jd.ResultWarning, match="1 answers that are marked as bad are left out"):
         assert learn_answers(records, tmp_path) == {"good"}
-
-    monkeypatch.setenv("JAXDIST_DATA_VERSION", "1")
-    with pytest.warns(jd.ResultWarning, match="it learns answers that are marked as bad"):
-        assert learn_answers(records, tmp_path) == {"good", "bad"}
 
 
 def test_a_label_that_may_be_a_class_gets_a_warning(tmp_path):

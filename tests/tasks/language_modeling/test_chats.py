@@ -16,6 +16,7 @@ from tokenizers import processors
 import jaxdist as jd
 from jaxdist.tasks.language_modeling.chat_records import chat_of
 from jaxdist.tasks.language_modeling.chat_rendering import ChatTemplate
+from jaxdist.tasks.stored_runs import get_choices
 
 CHAT = chat("Who?", " Größe 🙂", "Why?", "So.")
 LINE = json.dumps({"messages": CHAT})
@@ -316,7 +317,7 @@ def test_no_part_of_a_prompt_is_doubled_and_other_names_of_a_weight_are_read():
     assert chat_of(record, ["chosen"]).messages[-1]["weight"] == 0
 
 
-def test_a_chat_without_a_template_begins_with_the_first_token_of_every_text(tmp_path, monkeypatch):
+def test_a_chat_without_a_template_begins_with_the_first_token_of_every_text(tmp_path):
     words = tokenizer(None)
     words.post_processor = processors.TemplateProcessing(
         "<|im_start|> $A", special_tokens=[("<|im_start|>", 287)]
@@ -328,6 +329,19 @@ def test_a_chat_without_a_template_begins_with_the_first_token_of_every_text(tmp
         return np.flatnonzero(task.stream.batch(0)["tokens"][0, 0] == 287).tolist()
 
     assert find_first_tokens() == [0]
-    monkeypatch.setenv("JAXDIST_DATA_VERSION", "1")
-    with pytest.warns(jd.ResultWarning, match="its chats do not begin with"):
-        assert find_first_tokens() == []
+
+
+def test_a_run_keeps_its_held_out_chats_if_a_later_release_chooses_others(tmp_path, monkeypatch):
+    records = [{"prompt": "?", "completion": str(number)} for number in range(30)]
+
+    def make(cache):
+        words = tokenizer(None)
+        return jd.tasks.text(1, model=MODEL, tokenizer=words, file=records, cache=tmp_path / cache)
+
+    earlier = make("earlier")
+    monkeypatch.setattr(
+        "jaxdist.tasks.language_modeling.chats._is_held_out", lambda train, test: train > test
+    )
+    task = make("later")
+    assert task.data_digest() != earlier.data_digest()
+    assert task.for_stored_run(task, get_choices(earlier)).data_digest() == earlier.data_digest()

@@ -15,7 +15,6 @@ import jaxdist as jd
 from jaxdist.cli import main
 from jaxdist.run.config import config_module
 from jaxdist.run.experiment import initializer, trainer_of
-from jaxdist.utils import data_versions
 
 CONFIG = config_module.load(ROOT / "configs" / "language_model.py")
 
@@ -276,14 +275,6 @@ def test_plain_signs_are_averaged_without_a_vote_or_a_residual():
     state, _ = trainer.steps(trainer.init(np.zeros((1, 8), np.float32)), gradients)
     messages = np.sign(gradients) * np.abs(gradients).mean(-1, keepdims=True, dtype=np.float64)
     np.testing.assert_allclose(trainer.readout(state), -messages.mean(1).sum(0), atol=1e-6)
-
-
-def test_a_run_of_an_earlier_release_keeps_the_positive_sign_of_zero():
-    compressor = jd.options.DiLoCo(compress="plain_sign").compressor
-    x = np.float32([2, 0])
-    with data_versions.use_version(3):
-        payloads = [compressor.encode(jax.random.key(seed), x) for seed in range(8)]
-    assert [compressor.decode(payload, x).tolist() for payload in payloads] == [[1, 1]] * 8
 
 
 @pytest.mark.medium

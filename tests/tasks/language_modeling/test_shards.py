@@ -121,7 +121,7 @@ def test_a_token_file_as_text_gets_a_message_that_names_tokens(tmp_path, name, o
 
 
 def test_a_host_of_many_reads_its_rows_of_a_terabyte_without_an_index(tmp_path, monkeypatch):
-    monkeypatch.setattr("jaxdist.tasks.language_modeling.corpus.refuse_new_run", lambda *_: None)
+    monkeypatch.setattr("jaxdist.tasks.language_modeling.corpus._check_filled", lambda _: None)
     with (tmp_path / "a.bin").open("wb") as file:
         file.write(COUNTING.astype("<u2").tobytes())
         file.truncate(1 << 40)  # a sparse file

@@ -15,7 +15,6 @@ import jaxdist as jd
 from jaxdist.cli.main import main
 from jaxdist.run.config import config_module
 from jaxdist.tasks.pooling import pooling_of
-from jaxdist.utils import data_versions
 
 CONFIG = ROOT / "configs" / "language_model.py"
 BYTES = jd.models.Llama(vocabulary=256, layers=1, heads=1, kv_heads=1, width=8, hidden=8)
@@ -97,9 +96,6 @@ def test_each_held_out_file_has_an_evaluation_that_no_site_shares(tmp_path):
     assert any(line.startswith("short.txt gets no figure") for line in task.read)
     sums = {"loss": 1.0, "windows": 1}
     assert pooling_of(task.evaluations["test_first"], sums).summarize(sums)[1] == {}
-
-    with data_versions.use_version(3), pytest.warns(jd.ResultWarning, match="share one figure"):
-        assert [*jd.tasks.text(**options).evaluations] == ["test"]
 
 
 def test_held_out_shards_and_chats_have_evaluations_of_their_own(tmp_path):

@@ -4,7 +4,6 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.tasks.language_modeling import sources
-from jaxdist.utils import data_versions
 
 
 def test_documents_that_a_folder_leaves_out_get_a_warning(tmp_path):
@@ -34,13 +33,11 @@ def test_a_url_or_braces_are_explained(file, message):
         sources.find(file)
 
 
-def test_a_title_names_a_split_only_in_a_stored_run(tmp_path):
+def test_a_title_names_no_split(tmp_path):
     novels = [tmp_path / "emma.txt", tmp_path / "the_girl_on_the_train.txt"]
     for novel in novels:
         novel.write_text(novel.name)
     assert sources.find(tmp_path).files == novels
-    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
-        assert sources.find(tmp_path).files == novels[1:]
 
 
 def test_a_test_file_is_left_out_only_if_a_pattern_adds_it(tmp_path):

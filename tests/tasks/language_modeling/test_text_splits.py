@@ -108,7 +108,7 @@ def make_task(model, files, **options):
 
 
 @pytest.mark.parametrize("model", [MODEL, GPT], ids=["llama", "gpt"])
-def test_a_small_last_file_is_trained_on_and_evaluated(model, tmp_path, monkeypatch):
+def test_a_small_last_file_is_trained_on_and_evaluated(model, tmp_path):
     own = range(900, 950)
     files = write_numbers(tmp_path, range(100, 700), [], own)
     train, test = numbers(make_task(model, files))
@@ -116,11 +116,6 @@ def test_a_small_last_file_is_trained_on_and_evaluated(model, tmp_path, monkeypa
     assert test & set(own)
     assert 50 < len(test) < 70
     assert not train & test
-
-    monkeypatch.setenv("JAXDIST_DATA_VERSION", "1")
-    with pytest.warns(jd.ResultWarning, match="most or all of .*002.jsonl"):
-        train, test = numbers(make_task(model, files))
-    assert max(train) < min(test) < 700
 
 
 @pytest.mark.parametrize("model", [MODEL, GPT], ids=["llama", "gpt"])
@@ -187,13 +182,3 @@ def test_a_shard_that_was_not_filled_gets_a_warning(option, hole, tmp_path):
     files = {"tokens": tmp_path / "full.npy", option: tmp_path / "unfilled.npy"}
     with pytest.raises(jd.Refused, match="unfilled.npy: .* are zero"):
         jd.tasks.text(1, model=MODEL, context=8, **files)
-
-
-def test_a_task_can_be_rebuilt_with_the_split_of_a_stored_run(tmp_path):
-    task = make_task(MODEL, write_numbers(tmp_path, range(100, 700), range(900, 950)))
-    with pytest.warns(jd.ResultWarning, match="as jaxdist 0.4 read them"):
-        stored = task.for_stored_run(task._replace(samples=None))
-    assert max(numbers(stored)[0]) < 700
-    assert stored.samples is None
-    with pytest.raises(jd.Refused, match="set JAXDIST_DATA_VERSION=1"):
-        task.for_stored_run(task._replace(evaluations={}))

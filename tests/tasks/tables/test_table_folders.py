@@ -9,7 +9,6 @@ from pyarrow import csv, parquet
 
 import jaxdist as jd
 from jaxdist.tasks.tables import dataset
-from jaxdist.utils import data_versions
 
 
 @pytest.fixture(autouse=True)
@@ -40,8 +39,6 @@ def test_folders_tell_owners_apart_whose_files_have_one_name():
     write(*paths)
     for files in ("f", "f/*/data.csv", paths):
         assert load(files, "file").shares.names == ("north-data", "south-data")
-    with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
-        assert load(paths, "file").shares.names == ("data",)
 
 
 def test_an_owner_with_files_in_several_folders_gets_a_warning():
@@ -63,8 +60,6 @@ def test_a_test_table_next_to_the_training_table_is_not_trained_on_silently():
     write("k/train.csv", "k/test.csv")
     for test in ("k", "k/test.csv"):
         assert list_splits("k", test) == (["train.csv"], ["test.csv"])
-        with data_versions.use_version(data_versions.FIRST), pytest.warns(jd.ResultWarning):
-            assert list_splits("k", test)[0] == ["test.csv", "train.csv"]
     with pytest.warns(jd.ResultWarning, match="not trained on: test.csv"):
         assert list_splits("k")[0] == ["train.csv"]
     assert list_splits(["k/train.csv", "k/test.csv"])[0] == ["train.csv", "test.csv"]
@@ -78,8 +73,6 @@ def test_a_test_file_is_not_trained_on_under_any_name():
         assert list_splits(files, "d/b.csv") == (["a.csv", "blood_test.csv"], ["b.csv"])
     with pytest.raises(jd.Refused, match="all training files are also test files"):
         list_splits("d/b.csv", "hard.csv")
-    with data_versions.use_version(3), pytest.warns(jd.ResultWarning, match="its test files"):
-        assert list_splits("d/?.csv", "d/b.csv")[0] == ["a.csv", "b.csv"]
 
 
 def test_the_folders_of_splits_are_not_pooled_silently():

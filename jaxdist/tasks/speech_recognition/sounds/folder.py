@@ -9,7 +9,7 @@ import numpy as np
 from jaxdist.data import tfds
 from jaxdist.data.readers.byte_streams import strip_compression
 from jaxdist.data.readers.file_search import find_files
-from jaxdist.data.readers.held_out_files import leaves_out
+from jaxdist.data.readers.held_out_files import warn_of_test_splits
 from jaxdist.data.split_names import name_folder_split
 from jaxdist.errors import Refused
 from jaxdist.storage import home
@@ -22,7 +22,6 @@ from jaxdist.tasks.speech_recognition.sounds.transcript_table import (
     read_table,
     text_of,
 )
-from jaxdist.utils.data_versions import keeps_fault
 from jaxdist.utils.result_warnings import warn
 
 SOUNDS = (
@@ -175,7 +174,10 @@ def _find_test_splits(names: Iterable[str]) -> set[str]:
     """The folders or tables to leave out. Without a training split, Dev and Val may be speakers."""
     splits = {name: name_folder_split(name) for name in set(names)}
     held_out = sorted(name for name, split in splits.items() if split in ("validation", "test"))
-    return set(held_out) if "train" in splits.values() and leaves_out(held_out) else set()
+    if "train" not in splits.values():
+        return set()
+    warn_of_test_splits(held_out)
+    return set(held_out)
 
 
 def _find_tables(files: Sequence[Path]) -> list[Path]:
@@ -186,7 +188,7 @@ def _find_tables(files: Sequence[Path]) -> list[Path]:
         plain = strip_compression(str(file))
         if plain.suffix.lower() not in TABLES or plain.stem.lower().startswith(JUDGED_WRONG):
             continue
-        if plain == file or (plain not in present and not keeps_fault(f"it ignores {file}")):
+        if plain == file or plain not in present:
             tables.append(file)
     return tables
 

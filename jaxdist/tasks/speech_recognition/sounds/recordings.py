@@ -12,6 +12,7 @@ from jaxdist.data import split
 from jaxdist.errors import Refused
 from jaxdist.tasks import copies
 from jaxdist.tasks.language_modeling import text_hashes
+from jaxdist.utils.data_choices import keep_held_out
 
 OFTEN = 10  # A transcript that one speaker says this many times is taken to be a command.
 
@@ -88,6 +89,7 @@ def held_out(recordings: Recordings, *, one_in: int = 10) -> tuple[Recordings, R
             names[i] = names[commands[original]]
         with_copies = text_hashes.held_out(names, recordings.voices, one_in=one_in)
         test = with_copies if with_copies.any() else test
+    test = keep_held_out("held-out recordings", int(one_in), test)
     return recordings.take(np.flatnonzero(~test)), recordings.take(np.flatnonzero(test))
 
 
