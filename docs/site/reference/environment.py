@@ -32,7 +32,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAXDIST_OFFLINE": "`1` makes jaxdist assume that there is no network when it prepares a data set.",
         "JAXDIST_ASYNC_SAVES": "`0` saves checkpoints synchronously, a few arrays at a time, and `1` always "
         "asynchronously. By default a save is asynchronous if the host has memory for a copy of its shards.",
-        "JAXDIST_REWRITES": "`0` switches off the rewrites that jaxdist applies to the jaxpr of a step. Try "
+        "JAXDIST_REWRITES": "`0` switches off the rewrites that prepare the jaxpr of a step for XLA. Try "
         "it if a step fails after an upgrade of JAX, and set it in every process. Steps on CPUs can be "
         "slower, sums in half precision are less exact, and `reproducible=True` is rejected.",
     },
