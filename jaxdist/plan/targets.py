@@ -7,6 +7,7 @@ run. The extra `aot` installs the compilers: libtpu, and that of CUDA without it
 import contextlib
 import os
 import re
+from importlib.util import find_spec
 from typing import Any
 
 import jax
@@ -21,6 +22,7 @@ from jaxdist.worker import memory
 __all__ = ["CHIPS", "GPUS", "devices"]
 
 EXAMPLES = "cpu, cpu:8, v4:2x2x1, v5e:4x4, v5p:2x2x4, v6e:4x4, tpu7x:2x2x1, v5litepod-8, h100:8"
+CUDA_PLUGINS = "jax_plugins.xla_cuda13", "jax_plugins.xla_cuda12"
 # Set before libtpu is loaded, so that it does not look for a real TPU and several processes can compile.
 ENVIRONMENT = {
     "TPU_SKIP_MDS_QUERY": "1",
@@ -52,7 +54,7 @@ def devices(target: str) -> list[Any]:
       JAX devices. Those of a TPU or GPU are for compilation only.
 
     Raises:
-      Refused: the target is unknown, or its compiler is not installed.
+      Refused: the target is unknown, its compiler is not installed, or that rejects its shape.
 
     Example:
       >>> devices("cpu") == jax.devices()
@@ -66,19 +68,31 @@ def devices(target: str) -> list[Any]:
         raise Refused(
             f"there is no target {target!r}; write one like {EXAMPLES}; GPUs are {', '.join(GPUS)}"
         )
-    try:
-        described = list(_topology(named).devices)
-    # Plugins raise different errors if they are missing or reject a shape.
-    except Exception as error:
-        message = " ".join(str(error).split())[:200]
+    if not is_installed(named.kind):
         planned = "; jaxdist plan without --check needs no compiler" if named.kind in CHIPS else ""
         raise Refused(
-            f"cannot compile for target {target!r}: {message}; install the compilers with "
-            f"pip install 'jaxdist[aot]', or write a shape like {EXAMPLES}{planned}"
+            f"cannot compile for target {target!r}: install the compilers with "
+            f"pip install 'jaxdist[aot]'{planned}"
+        )
+    try:
+        described = list(_topology(named).devices)
+    except jax.errors.JaxRuntimeError as error:
+        if named.kind in GPUS:  # Any number of GPUs is valid, so the fault is in their description.
+            raise
+        message = " ".join(str(error).split())[:200]
+        raise Refused(
+            f"libtpu rejects the target {target!r}: {message}; write a shape like {EXAMPLES}"
         ) from error
     if named.kind in CHIPS:
         memory.DESCRIBED_BYTES[described[0].device_kind] = int(CHIPS[named.kind].memory_bytes)
     return described
+
+
+def is_installed(kind: str) -> bool:
+    """Whether the plugin that compiles for a kind of chip is installed."""
+    if kind not in GPUS:
+        return bool(os.environ.get("TPU_LIBRARY_PATH") or find_spec("libtpu"))
+    return bool(find_spec("jax_plugins")) and any(map(find_spec, CUDA_PLUGINS))
 
 
 def _topology(target: Target) -> Any:

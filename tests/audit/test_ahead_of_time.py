@@ -11,6 +11,7 @@ import numpy as np
 import optax
 import pytest
 from jax.sharding import AxisType, Mesh
+from support.compilers import require_devices
 
 import jaxdist as jd
 from benchmarks.accelerators.overlap import read_overlap
@@ -24,10 +25,7 @@ PARAMETERS = LAYERS * WIDTH * WIDTH * 4
 
 
 def mesh_of(target, axes=("worker",), shape=None):
-    try:
-        devices = jd.targets.devices(target)
-    except ValueError as error:
-        pytest.skip(str(error))
+    devices = require_devices(target)
     shape = shape or (len(devices),)
     return Mesh(np.array(devices).reshape(shape), axes, axis_types=(AxisType.Auto,) * len(axes))
 

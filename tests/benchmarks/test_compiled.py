@@ -6,6 +6,7 @@ import jax
 import numpy as np
 import optax
 import pytest
+from support.compilers import require_devices
 
 from benchmarks.accelerators import compiled
 from jaxdist.errors import Refused
@@ -46,12 +47,8 @@ def test_a_baseline_step_equals_that_of_jaxdist(name, standard_promotion, monkey
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("name", "size"), [("diloco", "tiny"), ("sharded_all_reduce", "1B")])
 def test_a_step_costs_no_more_than_the_baseline(name, size):
-    try:
-        ours, theirs = compiled.compared("v5e:2x2", name, size=size)
-    except Refused as error:
-        if "cannot compile for target" in str(error):  # without the extra aot
-            pytest.skip(str(error))
-        raise
+    require_devices("v5e:2x2")
+    ours, theirs = compiled.compared("v5e:2x2", name, size=size)
     assert sum(theirs.sent.values())
     assert theirs.cycles
     assert max(compiled.excess(ours, theirs).values()) < compiled.WORSE

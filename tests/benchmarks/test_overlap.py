@@ -1,8 +1,8 @@
 """Compiled for H100s, the Llama of docs/scale/overlap.md hides its messages."""
 
 import pytest
+from support.compilers import require_devices
 
-import jaxdist as jd
 from benchmarks.accelerators import overlap
 
 pytestmark = [
@@ -14,10 +14,7 @@ pytestmark = [
 
 
 def read(case, *, tuned=True):
-    try:
-        jd.targets.devices("h100:8")
-    except jd.Refused as error:
-        pytest.skip(str(error))
+    require_devices("h100:8")
     return overlap.read_overlap(overlap.lower_case(case, tuned=tuned).compile())
 
 

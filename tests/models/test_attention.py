@@ -9,8 +9,8 @@ import optax
 import pytest
 from cases import one_in
 from jax.sharding import Mesh
+from support.compilers import require_devices
 
-import jaxdist as jd
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.models import GPT
 from jaxdist.models.attention import attend, splash
@@ -105,10 +105,7 @@ def test_exported_models_have_no_kernel_that_another_number_of_devices_could_not
 @pytest.mark.tpu
 @pytest.mark.parametrize("causal", [True, False])
 def test_the_kernel_compiles_for_workers_on_several_tpus(causal):
-    try:
-        devices = np.array(jd.targets.devices("v5e:2x4")).reshape(2, 2, 2)
-    except jd.Refused as error:  # without the extra aot
-        pytest.skip(str(error))
+    devices = np.array(require_devices("v5e:2x4")).reshape(2, 2, 2)
     mesh = Mesh(devices, ("worker", "fsdp", "model"))
 
     def total(given):

@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -9,6 +10,7 @@ import numpy as np
 import optax
 import pytest
 import runs
+from support.compilers import require_devices
 
 import jaxdist as jd
 from jaxdist.cli import main, plan_check, plan_job
@@ -367,10 +369,7 @@ def test_spread_examples_leave_no_host_idle_and_replicate_the_parameters(monkeyp
 @pytest.mark.tpu
 @pytest.mark.slow
 def test_check_compiles_a_job_that_fits_and_reports_it(capsys, table):
-    try:
-        targets.devices("v5e:2x4")
-    except ValueError as error:
-        pytest.skip(str(error))
+    require_devices("v5e:2x4")
     given = ["plan", table, "--check", "--target", "v5e:2x4", "--workers", "8"]
     assert main.main(given) == 0
     assert capsys.readouterr().out.endswith("fits v5e:2x4\n")
@@ -378,3 +377,14 @@ def test_check_compiles_a_job_that_fits_and_reports_it(capsys, table):
     large = ("--rows", "4900000", "--method", "gossip", "--store-bandwidth", "1e12")
     assert main.main([*given, *large]) == 2
     assert "device memory: in a step" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("error", [TypeError("ours"), jax.errors.JaxRuntimeError("INVALID: ours")])
+def test_only_a_missing_plugin_is_reported_as_one(error, monkeypatch):
+    monkeypatch.setattr(targets, "_topology", mock.Mock(side_effect=error))
+    monkeypatch.setattr(targets, "find_spec", lambda name: None)
+    with pytest.raises(jd.Refused, match=r"pip install 'jaxdist\[aot\]'"):
+        targets.devices("h100:8")
+    monkeypatch.setattr(targets, "find_spec", lambda name: name)
+    with pytest.raises(type(error), match="ours"):
+        targets.devices("h100:8")

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import optax
 import pytest
 from jax.sharding import AxisType, Mesh
+from support.compilers import require_devices
 
 import jaxdist as jd
 from jaxdist.audit import hlo
@@ -83,10 +84,7 @@ def test_attention_moves_no_scores_where_the_chip_has_a_kernel():
 @pytest.mark.tpu
 @pytest.mark.parametrize(("chip", "attention", "remat"), XLA)
 def test_xla_estimates_what_is_recorded(chip, attention, remat):
-    try:
-        devices = jd.targets.devices(TARGETS[chip])
-    except ValueError as error:
-        pytest.skip(str(error))
+    devices = require_devices(TARGETS[chip])
     loss, params, tokens = gpt(attention, remat)
     mesh = Mesh(devices, ("worker",), axis_types=(AxisType.Auto,))
     trainer = jd.execute(jd.all_reduce(optax.adamw(1e-3)), loss, workers=len(devices), mesh=mesh)

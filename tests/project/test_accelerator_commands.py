@@ -13,6 +13,7 @@ import generate
 import pytest
 import runs
 from stand_ins import small_llama
+from support.compilers import require_devices
 from support.pages import blocks
 
 import jaxdist as jd
@@ -148,8 +149,5 @@ def test_every_program_of_a_training_lowers_for_tpus(words, tmp_path):
 @pytest.mark.optimized
 @pytest.mark.parametrize("job", JOBS, ids=" ".join)
 def test_a_command_compiles_with_its_evaluation(job, tmp_path):
-    try:
-        jd.targets.devices(job[0])
-    except jd.Refused as error:  # without the extra aot
-        pytest.skip(str(error))
+    require_devices(job[0])
     check("compile", job, tmp_path)

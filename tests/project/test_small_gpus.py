@@ -9,8 +9,8 @@ import pytest
 import runs
 from PIL import Image
 from stand_ins import emulated_cudnn
+from support.compilers import require_devices
 
-import jaxdist as jd
 from jaxdist.cli.main import main
 
 pytestmark = [pytest.mark.slow, pytest.mark.tpu, pytest.mark.optimized, pytest.mark.timeout(1800)]
@@ -76,10 +76,7 @@ def compile_command(name, target, folder):
 
 @pytest.mark.parametrize(("name", "target"), CASES)
 def test_every_program_of_a_command_compiles(name, target, tmp_path):
-    try:
-        jd.targets.devices(target)
-    except jd.Refused as error:  # without the extra aot
-        pytest.skip(str(error))
+    require_devices(target)
     programs = compile_command(name, target, tmp_path)
     assert programs
     assert [x for x in programs if "error" in x] == []
@@ -98,10 +95,7 @@ def test_every_program_of_a_command_compiles(name, target, tmp_path):
 def test_a_host_with_cudnn_and_without_a_gpu_compiles_a_llama(
     command, expected, capsys, standard_promotion
 ):
-    try:
-        jd.targets.devices("t4:1")
-    except jd.Refused as error:  # without the extra aot
-        pytest.skip(str(error))
+    require_devices("t4:1")
     name, *options = f"{command} --layers 1 --width 64 --workers 1".split()
     with emulated_cudnn.installed(8.0):
         assert main([name, str(runs.CONFIGS / "language_model.py"), *options]) == 0
