@@ -24,7 +24,9 @@ def use_cpu_without_chips() -> None:
 
     Otherwise JAX starts the plugins for these chips in every command, and they write pages of errors.
     """
-    if _list_plugins() <= COMPILERS and not _any_exists(GPUS + TPUS):
+    if os.environ.get("JAX_PLATFORMS") or _any_exists(GPUS + TPUS):
+        return
+    if _list_plugins() <= COMPILERS:  # This reads the metadata of every installed package.
         leave_accelerators_alone()
 
 
