@@ -42,6 +42,7 @@ from harness import (
     executed_lines,
     forking,
     form_turns,
+    further_cases,
     gpu_session,
     mlir_contexts,
 )
@@ -156,7 +157,8 @@ def pytest_itemcollected(item):
 
 @pytest.hookimpl(wrapper=True)  # after pytest-split, which must see the same order in every part
 def pytest_collection_modifyitems(config, items):
-    """Shuffles the files, and the cases of each. A file stays together, because its cases share fixtures."""
+    """Marks the further cases of tables, and shuffles. A file stays together, because it has fixtures."""
+    further_cases.mark_further_cases(items)
     yield
     if config.option.shuffle is not None:
         draw = random.Random(config.option.shuffle)

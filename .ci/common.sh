@@ -27,8 +27,16 @@ export PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_QUIET=1 NO_GCE_CHECK=true
 # Python compiles only the files that it imports, which is faster than letting pip compile them all.
 export PIP_COMPILE=0
 
+# Compiled programs outlast a run. They fit only the processor that has compiled them, and old ones are removed.
+if [[ -z ${TESTS_CACHE_DIR:-} ]]; then
+  processor=$({ grep -m1 -E '^(flags|Features)' /proc/cpuinfo 2>/dev/null || uname -m; } | cksum)
+  TESTS_CACHE_DIR=${XDG_CACHE_HOME:-$HOME/.cache}/jaxdist-tests/${processor%% *}
+  find "$TESTS_CACHE_DIR" -type f -mtime +14 -delete 2>/dev/null || true
+fi
+export TESTS_CACHE_DIR
+
 # The cases of .ci/run.
-fixed_set='not slow or essential'
+fixed_set='(not slow or essential) and not further'
 # Many tests wait for processes or threads, so a third worker keeps two cores busy.
 pytest=(python -m pytest -n 3 --dist worksteal -ra)
 
@@ -56,26 +64,30 @@ summarize() {
   ! grep -q ': FAILED' "$work/results"
 }
 
-# Runs a command with the programs and the compilation cache of an environment: inside NAME COMMAND...
+# Runs a command with the programs of an environment: inside NAME COMMAND...
 inside() {
   if [[ ! -x $work/$1/bin/python ]]; then
     echo "the environment '$1' could not be made; see the first failure above" >&2
     return 1
   fi
   echo "\$$(printf ' %q' "${@:2}")"
-  local cache=${TESTS_CACHE_DIR:-$work/$1.compiled}
-  PATH="$work/$1/bin:$PATH" VIRTUAL_ENV="$work/$1" TESTS_CACHE_DIR=$cache "${@:2}"
+  PATH="$work/$1/bin:$PATH" VIRTUAL_ENV="$work/$1" "${@:2}"
 }
 
-# Makes the environment for the versions of constraints.txt. The newest pip installs them fastest.
-make_pinned_environment() {
-  local python
-  python=$(.ci/python) || return
-  "$python" -m venv "$work/pinned" && inside pinned python -VV && inside pinned pip install --upgrade pip
+# Installs the checkout with the versions of constraints.txt into an environment: install_pinned NAME EXTRAS [PACKAGE...]
+# uv takes seconds where pip takes minutes. It does not read pip's settings, so pip does the work if uv fails.
+install_pinned() {
+  local python requirements=(-c constraints.txt ".[$2]" "${@:3}")
+  if [[ ! -d $work/$1 ]]; then
+    python=$(.ci/python) && "$python" -m venv "$work/$1" && inside "$1" python -VV || return
+    inside "$1" pip install uv || return
+  fi
+  inside "$1" uv pip install --quiet --reinstall-package jaxdist "${requirements[@]}" ||
+    inside "$1" pip install "${requirements[@]}"
 }
 
 # The import makes sure that no test is skipped for want of these libraries.
 install_interop() {
-  inside pinned pip install -c constraints.txt '.[interop]' &&
+  install_pinned pinned test,interop &&
     inside pinned python -c 'import datasets, equinox, haiku, opacus, torch, transformers'
 }

@@ -1,4 +1,4 @@
-# The quick checks for every change, and every test case once a week. Any fork can run them.
+# The parts of .ci/run for every change, and every test case once a week. Any fork can run them.
 name: CI
 
 on:
@@ -16,19 +16,15 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
-  pinned:
-    name: ${{ matrix.name }}
+  run:
+    name: .ci/run ${{ matrix.part }}
     if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - name: Lint and types
-            command: ruff check . && ruff format --check . && lint-imports && pyright
-          - name: Tests
-            command: python -m pytest -n 2
+        part: [static, quick, slower, interop]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,12 +32,14 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-          cache: pip
-          cache-dependency-path: |
-            constraints.txt
-            pyproject.toml
-      - run: pip install -c constraints.txt '.[test]'
-      - run: ${{ matrix.command }}
+      # Each run adds its compiled programs to those of the newest one with the same versions.
+      - uses: actions/cache@v4
+        if: matrix.part != 'static'
+        with:
+          path: ~/.cache/jaxdist-tests
+          key: programs-${{ matrix.part }}-${{ hashFiles('constraints.txt') }}-${{ github.run_id }}
+          restore-keys: programs-${{ matrix.part }}-${{ hashFiles('constraints.txt') }}-
+      - run: .ci/run ${{ matrix.part }}
 
   macos:
     name: Tests on macOS

@@ -85,6 +85,7 @@ def assert_close(actual, expected):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(OPTIMIZERS))
+@pytest.mark.essential
 def test_all_reduce_equals_a_plain_loop(name):
     optimizer = OPTIMIZERS[name]()
     with jax.numpy_rank_promotion("allow"):

@@ -420,6 +420,7 @@ def test_bytes_that_depend_on_the_number_of_workers_ask_for_it():
 
 @pytest.mark.slow
 @REMEMBERED
+@pytest.mark.essential
 def test_compression_state_is_in_checkpoints(tmp_path, name):
     """A run that goes on from the disk goes on bit for bit; without its memory it would not."""
     trainer = jd.execute(REMEMBERING[name](W), matrix_loss, workers=W, mesh=mesh_of(2))

@@ -27,6 +27,7 @@ MEMORIES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sample(MEMORIES, ["top_k"]))
+@pytest.mark.essential
 def test_with_error_feedback_all_reduce_converges_and_without_it_stalls(x64, name):
     """The workers' gradients do not vanish at the minimiser of their mean; a stall is their compression."""
     naive = C.contractive(MEMORIES[name])

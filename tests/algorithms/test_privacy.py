@@ -61,6 +61,7 @@ def test_a_norm_that_is_not_reached_changes_nothing():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_the_noise_has_its_size_is_new_in_every_round_and_follows_no_layout(standard_promotion):
     still = optax.sgd(0.0)
     noise = jd.privacy.gaussian_noise(norm=NORM, multiplier=8.0, clients=WORKERS, seed=3)

@@ -39,6 +39,7 @@ def readout(folder, step):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "step"), [([], 40), (["--step", "35"], 35)])
+@pytest.mark.essential
 def test_the_file_is_the_readout_of_the_step(finished, tmp_path, capsys, arguments, step):
     file = tmp_path / "new" / "model.safetensors"
     assert main.main(["export", str(finished), "--to", str(file), *arguments]) == 0

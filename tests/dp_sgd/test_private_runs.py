@@ -130,6 +130,7 @@ def test_a_site_without_budget_sends_nothing_more_and_gets_the_final_model(tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [jax.random.key, jax.random.PRNGKey])
+@pytest.mark.essential
 def test_a_noisy_optimizer_may_have_any_seed_and_never_repeats_its_noise(tmp_path, key):
     def noisy(seed):
         def update(grads, state, params=None):

@@ -117,6 +117,7 @@ def test_another_model_does_not_inherit_a_statement_and_a_file_of_the_user_stays
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_continued_training_states_all_its_steps_and_keeps_its_unit(tmp_path):
     def make_site(name, epsilon, task=TASK, **origin):
         return experiment(

@@ -80,6 +80,7 @@ def test_the_logits_equal_those_of_numpy_in_float64(length):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_later_token_changes_no_earlier_logits():
     params, x = parameters(), tokens()
     before = logits(params, x)

@@ -47,6 +47,7 @@ def execute():
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.essential
 def test_with_the_join_call_two_processes_train_one_model(tmp_path):
     code, out, err = runs.ended(launched(tmp_path, line=2 * LINE))
     assert code == 0, err

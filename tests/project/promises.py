@@ -1,4 +1,4 @@
-"""What the README promises, and the test of each promise, of which `.ci/run` must have a case."""
+"""What the manual promises, and the test of each promise, of which `.ci/run` must have a case."""
 
 PROMISES = {
     "a killed process restarts bit for bit": (
@@ -110,5 +110,93 @@ PROMISES = {
     "a pair of features that does not work is rejected": (
         "algorithms/features/test_pairs.py",
         "test_any_other_pair_is_rejected_with_its_reason",
+    ),
+    "a run of an earlier release is migrated": (
+        "releases/test_changed_roles.py",
+        "test_a_run_of_an_earlier_release_resumes_and_says_how",
+    ),
+    "a stored script and a stored sweep resume": (
+        "releases/stored/test_stored_runs.py",
+        "test_a_script_a_sweep_and_a_comparison_resume",
+    ),
+    "sites with another reading are not tested on their training rows": (
+        "releases/stored/test_stopped_runs.py",
+        "test_sites_with_another_split_continue_by_force_without_a_test",
+    ),
+    "noise is never repeated": (
+        "dp_sgd/test_private_runs.py",
+        "test_a_noisy_optimizer_may_have_any_seed_and_never_repeats_its_noise",
+    ),
+    "a privacy statement covers all steps": (
+        "dp_sgd/test_statement.py",
+        "test_a_continued_training_states_all_its_steps_and_keeps_its_unit",
+    ),
+    "the noise of DP-FedAvg has its size": (
+        "algorithms/test_privacy.py",
+        "test_the_noise_has_its_size_is_new_in_every_round_and_follows_no_layout",
+    ),
+    "a changed experiment never returns the first model": (
+        "run/identity/test_each_field.py",
+        "test_any_other_change_is_named_and_never_returns_a_finished_run",
+    ),
+    "a run opens no port": (
+        "run/record/test_hardening.py",
+        "test_only_the_option_http_opens_a_port_and_nothing_starts_a_shell",
+    ),
+    "a stranger's run executes no config": (
+        "run/record/test_provenance.py",
+        "test_a_record_without_this_users_key_needs_a_named_config",
+    ),
+    "a published run has no private path": (
+        "storage/test_redact_paths.py",
+        "test_a_published_run_has_no_path_of_its_author",
+    ),
+    "a damaged message stops no site": (
+        "run/sites/test_site_faults.py",
+        "test_a_damaged_message_stops_no_site",
+    ),
+    "sites with other weights are rejected": (
+        "run/sites/test_site_inputs.py",
+        "test_a_site_with_other_frozen_or_initial_weights_is_rejected",
+    ),
+    "personal heads stay at their site": (
+        "run/sites/test_site_guards.py",
+        "test_heads_stay_with_their_sites",
+    ),
+    "any optax optimizer equals a plain loop": (
+        "algorithms/test_all_optimizers.py",
+        "test_all_reduce_equals_a_plain_loop",
+    ),
+    "a pair of features that is accepted works": (
+        "algorithms/features/test_pairs.py",
+        "test_a_pair_keeps_the_invariants_of_both_features",
+    ),
+    "error feedback converges": (
+        "algorithms/test_compression_convergence.py",
+        "test_with_error_feedback_all_reduce_converges_and_without_it_stalls",
+    ),
+    "a checkpoint has the state of compression": (
+        "algorithms/test_compressed.py",
+        "test_compression_state_is_in_checkpoints",
+    ),
+    "an exported file is the readout": (
+        "cli/test_export.py",
+        "test_the_file_is_the_readout_of_the_step",
+    ),
+    "a language model is causal": (
+        "models/test_gpt.py",
+        "test_a_later_token_changes_no_earlier_logits",
+    ),
+    "a script on two processes trains one model": (
+        "processes/test_own_script.py",
+        "test_with_the_join_call_two_processes_train_one_model",
+    ),
+    "a run continues with other workers": (
+        "run/test_warm_start.py",
+        "test_other_workers_resume_at_the_same_step",
+    ),
+    "a logistic regression equals that of scikit-learn": (
+        "tasks/tables/test_binary_classifiers.py",
+        "test_a_logistic_regression_equals_that_of_scikit_learn",
     ),
 }

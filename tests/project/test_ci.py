@@ -7,23 +7,10 @@ import subprocess
 import sys
 
 import pytest
+from harness.further_cases import ALWAYS, WHOLE_TABLES
 from promises import PROMISES
 from runs import ROOT, alive, environment
 
-ALWAYS = [
-    "tests/project/test_readme.py",
-    "tests/project/test_tutorial.py",
-    "tests/project/test_guides.py",
-    "tests/project/test_examples.py::test_an_example_prints_what_its_docstring_shows",
-    "tests/project/test_examples.py::test_a_notebook_prints_what_it_shows",
-    "tests/fresh",
-    "tests/project/test_tpu_vm.py",
-    "tests/processes/test_two_sites.py",
-    "tests/tasks/tables/test_table_sites.py",
-    "tests/tasks/language_modeling/test_language_guide.py",
-    "tests/catalogue/test_conformance.py::test_a_method_equals_its_dense_matrix_recursion",
-    "tests/releases/test_interface.py",
-]
 FIXED_SET = re.search(
     r"^fixed_set='(.*)'$", (ROOT / ".ci" / "common.sh").read_text(), re.MULTILINE
 )[1]
@@ -54,6 +41,14 @@ def test_every_promise_has_a_case_and_runs_of_every_release_are_resumed():
         assert any(release in case and "resumes" in case for case in selected), release
 
 
+def test_each_table_that_runs_whole_exists():
+    for table in WHOLE_TABLES:
+        path, _, name = table.partition("::")
+        files = [*ROOT.glob(f"{path}*")]
+        assert files, table
+        assert not name or f"def {name}" in files[0].read_text("utf-8"), table
+
+
 @pytest.mark.slow
 def test_parts_that_are_shuffled_with_different_seeds_have_each_case_once():
     files = "tests/project/test_source_tree.py", "tests/mutations", "tests/project/test_caches.py"
@@ -64,11 +59,12 @@ def test_parts_that_are_shuffled_with_different_seeds_have_each_case_once():
     assert [first, second] != [[x for x in whole if x in part] for part in (first, second)]
 
 
-@pytest.mark.parametrize("part", ["", "3", "0/8", "9/8", "--help"])
-def test_a_wrong_part_is_rejected_before_anything_is_installed(part):
-    done = subprocess.run([ROOT / ".ci" / "full", part], capture_output=True, text=True, timeout=30)
+@pytest.mark.parametrize("script", ["full", "run"])
+@pytest.mark.parametrize("part", ["3", "0/8", "9/8", "--help"])
+def test_a_wrong_part_is_rejected_before_anything_is_installed(script, part):
+    done = subprocess.run([ROOT / ".ci" / script, part], capture_output=True, text=True, timeout=30)
     assert (done.returncode, done.stdout) == (2, "")
-    assert done.stderr.startswith("usage: .ci/full PART/PARTS")
+    assert done.stderr.startswith(f"usage: .ci/{script} ")
 
 
 @pytest.mark.parametrize(("words", "code"), [("--help", 0), ("--sead 1", 2), ("--only 61", 2)])

@@ -33,6 +33,7 @@ pytestmark = [
         ("linen", "batch_stats/var changed from trained to mutable"),
     ],
 )
+@pytest.mark.essential
 def test_a_run_of_an_earlier_release_resumes_and_says_how(name, change, tmp_path):
     if name == "python_float":
         pytest.importorskip("equinox")

@@ -38,6 +38,7 @@ def readout(folder, step):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_other_workers_resume_at_the_same_step(finished, tmp_path, capsys):
     config, source = finished
     before = {p: p.read_bytes() for p in source.rglob("*") if p.is_file()}

@@ -16,6 +16,7 @@ READS = runs.SMALL.replace("slow: float = 0.0,", "slow: float = 0.0, file: str =
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_published_run_has_no_path_of_its_author(tmp_path, monkeypatch, capsys):
     work, config = tmp_path / "author" / "work", tmp_path / "author_too" / "study.py"
     work.mkdir(parents=True)

@@ -59,6 +59,7 @@ def few_programs():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("family", "first", "second"), TRAINED)
+@pytest.mark.essential
 def test_a_pair_keeps_the_invariants_of_both_features(family, first, second):
     for feature in (first, second):
         getattr(feature_invariants, feature)(Setup(family, frozenset({first, second})))

@@ -89,6 +89,7 @@ def test_a_run_with_another_split_opens_and_continues_by_force_without_a_test(
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*no longer evaluated")
+@pytest.mark.essential
 def test_sites_with_another_split_continue_by_force_without_a_test(tmp_path):
     runs = [unpack("385db9b", name, tmp_path)[0] for name in MEETINGS["hospitals"][2]]
     unpack("385db9b", "hospitals", tmp_path)

@@ -79,6 +79,7 @@ def test_a_killed_run_resumes_like_an_uninterrupted_run(release, family, tmp_pat
 
 @pytest.mark.parametrize("release", LATER)
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_script_a_sweep_and_a_comparison_resume(release, tmp_path):
     run, config = unpack(release, "script", tmp_path)
     assert script(run, config, method_name="local", steps=STEPS) == STEPS

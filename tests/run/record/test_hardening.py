@@ -126,6 +126,7 @@ def ports_and_shells(source):
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_only_the_option_http_opens_a_port_and_nothing_starts_a_shell():
     """`--http` serves a page or numbers, on loopback unless told otherwise (tests/cli/test_watch.py)."""
     files = sorted((runs.ROOT / "jaxdist").rglob("*.py"))

@@ -137,6 +137,7 @@ def test_a_moved_or_copied_run_is_evaluated_from_any_directory(tmp_path, monkeyp
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_record_without_this_users_key_needs_a_named_config(
     finished, tmp_path, monkeypatch, capsys
 ):

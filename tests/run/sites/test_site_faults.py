@@ -130,6 +130,7 @@ def test_of_sites_that_began_apart_the_one_that_is_ahead_is_rejected_or_leads(tm
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_damaged_message_stops_no_site(tmp_path, job):
     root = tmp_path / "joint"
     lines = []

@@ -101,6 +101,7 @@ def test_too_few_sites_for_an_aggregator_are_rejected_also_in_a_quorum(tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_heads_stay_with_their_sites(tmp_path):
     def loss(x, batch, key):
         return joint_jobs.loss(jnp.concatenate([x["body"], x["head"]]), batch, key)

@@ -48,6 +48,7 @@ def test_equal_values_mean_the_same_in_any_container():
 
 
 @pytest.mark.slow
+@pytest.mark.essential
 def test_a_site_with_other_frozen_or_initial_weights_is_rejected(tmp_path):
     base = np.random.default_rng(0).normal(size=(20, 20)).astype(np.float32)
 

@@ -24,6 +24,7 @@ def trained(algorithm, task, steps):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:'C' was deprecated:FutureWarning")  # by scikit-learn 1.10
 @pytest.mark.parametrize("method", ["lbfgs", "all_reduce"])
+@pytest.mark.essential
 def test_a_logistic_regression_equals_that_of_scikit_learn(method):
     penalty = 0.01
     theirs = LogisticRegression(C=1 / (penalty * len(TABLE.train_labels)), tol=1e-8, max_iter=1000)
