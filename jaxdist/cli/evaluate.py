@@ -102,7 +102,7 @@ def run(
                 _print_earlier_evaluation(stored, step, reason)
                 return
 
-        saved = restored.restore_config(folder, recorded, step=step, log=print)
+        saved = restored.restore(folder, recorded, step=step, log=print)
         watch.enter("evaluate", saved.step)
         evaluations = _choose_evaluations(saved.experiment.task, file)
         evaluator = evaluator_of(saved.experiment, saved.trainer, evaluations)

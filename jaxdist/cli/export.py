@@ -264,7 +264,7 @@ def _export_by_config(
     printing.row(
         "memory", "an export by the config holds the whole checkpoint, and the model twice"
     )
-    saved = restored.restore_config(folder, recorded, step=step, log=print)
+    saved = restored.restore(folder, recorded, step=step, log=print)
     made, readout = saved.experiment, saved.trainer.programs.readout(saved.state)
     axes = saved.trainer.spec.axes.names
     model = stablehlo_export.make_model(

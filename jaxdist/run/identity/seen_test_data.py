@@ -4,6 +4,7 @@ import dataclasses
 import re
 from collections.abc import Sequence
 
+from jaxdist.run.batch_loading import close_loaders
 from jaxdist.run.checks.task import check_start
 from jaxdist.run.experiment import Experiment, trainer_of
 from jaxdist.run.identity import fingerprinting, handshake, repetition
@@ -68,7 +69,7 @@ def reads_other_data(experiment: Experiment, stored: StoredRun) -> bool:
         is_same = recorded == handshake.data_fingerprint(task.stream)
         return not (is_same or handshake.is_hash_of_whole_batch(recorded, task.stream))
 
-    with ignore_warnings():
+    with ignore_warnings(), close_loaders(task.stream):
         checked = check_start(
             task, trainer_of(experiment), seed=experiment.seed, needs_values=not stored.fingerprint
         )

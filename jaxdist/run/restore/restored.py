@@ -9,7 +9,6 @@ from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.run import experiment
-from jaxdist.run.config import config_file
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment, initializer
 from jaxdist.run.identity.seen_test_data import drop_evaluations, reads_other_data
@@ -42,33 +41,18 @@ class RestoredRun(NamedTuple):
     has_other_base: bool
 
 
-def restore(folder: Path, *, config: str | None, step: int | None = None, log: Log) -> RestoredRun:
-    """Reads a run's config and a checkpoint; writes nothing.
+def restore(folder: Path, recorded: Config, *, step: int | None = None, log: Log) -> RestoredRun:
+    """Reads a checkpoint of a run; writes nothing.
 
     Args:
       folder: the run's folder.
-      config: see `config_file.read_recorded`.
+      recorded: the result of `config_file.read_recorded`.
       step: the step of the checkpoint. None means the newest intact one.
-      log: gets a message about each damaged checkpoint, and about changes since the run was created.
+      log: gets a message about each damaged checkpoint.
 
     Raises:
-      Refused: the checkpoint does not exist, or see `config_file.read_recorded`.
+      Refused: the checkpoint does not exist.
     """
-    recorded = config_file.read_recorded(folder, config=config, log=log)
-    return restore_config(folder, recorded, step=step, log=log)
-
-
-def describe_other_data(folder: Path, recorded: Config) -> str:
-    """Says that a run's config no longer gives the data on which it was trained; empty if it does."""
-    stored = StoredRun.read(folder)
-    has_other_data = reads_other_data(experiment.fit_to_devices(recorded.experiment), stored)
-    if not coordinator.broadcast_json("other data", has_other_data):
-        return ""
-    return "the training data differ from those of the run, because its files or their reading have changed"
-
-
-def restore_config(folder: Path, recorded: Config, *, step: int | None, log: Log) -> RestoredRun:
-    """`restore` for the result of `config_file.read_recorded`."""
     if not step_folders.steps(folder / saved_state.CHECKPOINTS):
         raise Refused(f"{folder} has no checkpoint yet; run jaxdist train first")
     fitted = experiment.fit_to_devices(recorded.experiment)
@@ -85,6 +69,15 @@ def restore_config(folder: Path, recorded: Config, *, step: int | None, log: Log
         fitted = drop_evaluations(fitted)
     has_other_base = provenance.has_other_weights(record.get("modules", {}), recorded.modules)
     return RestoredRun(fitted, trainer, restored.state, restored.step, has_other_base)
+
+
+def describe_other_data(folder: Path, recorded: Config) -> str:
+    """Says that a run's config no longer gives the data on which it was trained; empty if it does."""
+    stored = StoredRun.read(folder)
+    has_other_data = reads_other_data(experiment.fit_to_devices(recorded.experiment), stored)
+    if not coordinator.broadcast_json("other data", has_other_data):
+        return ""
+    return "the training data differ from those of the run, because its files or their reading have changed"
 
 
 def read_recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]:

@@ -44,7 +44,9 @@ def _as_users_have_it():
 def test_a_checkpoint_holds_the_parameters_that_it_held(release, place, tmp_path):
     run, config = unpack(release, "gossip", tmp_path)
     folder = run if place == "disk" else paths.folder(f"file://{run}")
-    result = restored.restore(folder, config=str(config), log=print)
+    result = restored.restore(
+        folder, config_file.read_recorded(folder, config=str(config)), log=print
+    )
     assert result.step == STOP
     params = dict(sorted(result.trainer.readout(result.state).items()))
     assert_same(expected(release)["gossip"]["params"], jax.tree.map(np.asarray, params))
