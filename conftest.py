@@ -96,6 +96,8 @@ def pytest_sessionstart(session):
 
 
 def pytest_terminal_summary(terminalreporter, exitstatus, config):
+    if config.option.durations is not None:
+        durations.report_functions(terminalreporter)
     if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and config.getoption("numprocesses", None):
         terminalreporter.line(
             "If a test's name is mistyped, pytest names it without -n.", yellow=True
