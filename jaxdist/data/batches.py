@@ -1,7 +1,7 @@
 """Turns the batches of other libraries into arrays, and splits a global batch among the workers."""
 
 import numbers
-from collections.abc import Mapping
+from collections.abc import Mapping, Sized
 from typing import Any
 
 import jax
@@ -32,7 +32,8 @@ def shard_batch(batch: PyTree, workers: int, *, batch_axes: PyTree = 0) -> PyTre
         None, every worker gets the whole array.
 
     Raises:
-      Refused: several workers cannot share the examples evenly, or the leaves differ in their number.
+      Refused: several workers cannot share the examples evenly, or the leaves differ in their number, unless
+        `batch_axes` names the axis of each, as for labeled and unlabeled examples.
 
     Example:
       >>> batch = shard_batch({"x": np.zeros((8, 3)), "label": [0, 1, 2, 3, 4, 5, 6, 7], "scale": 0.5}, 2)
@@ -41,11 +42,29 @@ def shard_batch(batch: PyTree, workers: int, *, batch_axes: PyTree = 0) -> PyTre
     """
     workers = check_count("workers", workers)
     batch = convert_tensors(batch)
-    axes = resolve_axes(batch_axes, batch)
-    examples = _count_examples(batch, axes, workers)
-    if examples % workers or not examples:
+    is_declared = (
+        isinstance(batch_axes, Sized) and isinstance(batch, Sized) and len(batch_axes) == len(batch)
+    )
+    return split_leaves(
+        batch, resolve_axes(batch_axes, batch), workers, has_one_length=not is_declared
+    )
+
+
+def split_leaves(batch: PyTree, axes: LeafAxes, workers: int, *, has_one_length: bool) -> PyTree:
+    """`shard_batch` along these axes."""
+    counts = _count_examples(batch, axes)
+    lengths = set(counts.values())
+    is_even = all(x and x % workers == 0 for x in lengths)
+    # One worker gets every array whole, so their lengths may differ, as those of a graph do.
+    if not counts or (workers > 1 and len(lengths) > 1 and (has_one_length or not is_even)):
         raise Refused(
-            f"the batch has {examples} examples, which {workers} workers cannot share evenly; choose a "
+            f"the arrays of the batch have the lengths {counts}: expected one number of examples; write "
+            "batch_axes={'NAME': None} for an array that all workers share, or 1 for a time-major one. If "
+            f"they all hold examples, name each with 0, and give each a multiple of {workers}"
+        )
+    if max(lengths) % workers or not max(lengths):
+        raise Refused(
+            f"the batch has {max(lengths)} examples, which {workers} workers cannot share evenly; choose a "
             f"batch size that is a multiple of {workers}, and drop a short last batch (drop_last=True)"
         )
 
@@ -116,7 +135,7 @@ def _convert_leaf(leaf: Any) -> Any:
     return np.asarray(tensor.numpy())
 
 
-def _count_examples(batch: PyTree, axes: LeafAxes, workers: int) -> int:
+def _count_examples(batch: PyTree, axes: LeafAxes) -> dict[str, int]:
     counts = {}
     for (path, leaf), axis in zip(jax.tree.leaves_with_path(batch), axes, strict=True):
         name = f"batch{jax.tree_util.keystr(path)}"
@@ -127,13 +146,7 @@ def _count_examples(batch: PyTree, axes: LeafAxes, workers: int) -> int:
             )
         if axis is not None:
             counts[name] = leaf.shape[axis]
-    # One worker gets every array whole, so their lengths may differ, as those of a graph do.
-    if not counts or (workers > 1 and len(set(counts.values())) > 1):
-        raise Refused(
-            f"the arrays of the batch have the lengths {counts}: expected one number of examples; write "
-            "batch_axes={'NAME': None} for an array that all workers share, or 1 for a time-major one"
-        )
-    return max(counts.values())
+    return counts
 
 
 def _is_list_of_numbers(value: Any) -> bool:

@@ -16,14 +16,13 @@ from jaxdist.adapter.structure import flattening_once
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
-from jaxdist.execution import detectors, frozen, interrupts, outer_on_host, program
+from jaxdist.execution import frozen, interrupts, outer_on_host, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.same_batches import SameBatches
 from jaxdist.execution.checks.trainer_checks import TrainerChecks
 from jaxdist.execution.dispatcher import Metrics, StepDispatcher
 from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
-from jaxdist.execution.loss_probe import Sample
 from jaxdist.execution.loss_scaling import fit_scale
 from jaxdist.execution.model_reader import ModelReader
 from jaxdist.execution.optimizer_transfer import (
@@ -360,8 +359,7 @@ class Trainer:
     def check(self, state: State, batch: PyTree, *, leading: int = 0) -> None:
         """Checks the batch and the loss from their shapes; compiles and runs nothing.
 
-        `step` calls this method. Call it yourself to get an error earlier. Only the first step measures
-        whether splitting the batch changes the loss.
+        `step` calls this method. Call it yourself to get an error earlier.
 
         Args:
           state: the current state; not donated.
@@ -555,9 +553,6 @@ class Trainer:
             on_host = is_numpy and self.inner_mesh.size == 1
             if not on_host:
                 batch = self._placer.put(batch, leading=leading, for_step=True)
-            # A run knows whether its code is new, and measures before its first step.
-            if not (self._checks.has_measured or self.spec.is_of_run):
-                warn_of_split(self, state, batch, leading=leading)
             if batch is original_batch and not is_tracing():
                 self._ready_layouts[layout] = on_host
 
@@ -584,22 +579,11 @@ class Trainer:
 
 
 @under_any_mesh
-def measure_split(
-    trainer: Trainer, state: State, batch: PyTree, *, leading: int = 0, is_compared: bool = False
-) -> list[detectors.Finding]:
-    """All findings about a trainer's loss, measured once, on a checked batch that is on the devices.
-
-    Every process has to call this. With `is_compared`, a batch that is not split is measured too.
-    """
-    shapes = trainer._placer.find_worker_shapes(batch, leading=leading)
-    sample = Sample(trainer._move_step_back(state), batch, leading)
-    with enter_layout(trainer.spec, batch, leading=leading):
-        return trainer._checks.measure(sample, shapes, is_compared=is_compared)
-
-
-def warn_of_split(trainer: Trainer, state: State, batch: PyTree, *, leading: int = 0) -> None:
-    """Shows the warnings of `measure_split`."""
-    trainer._checks.show(measure_split(trainer, state, batch, leading=leading))
+def describe_microbatch_effect(trainer: Trainer, state: State, batch: PyTree) -> str:
+    """Why another `accumulate` would give another model, for a checked batch; empty if it would not."""
+    shapes = trainer._placer.find_worker_shapes(batch, leading=0)
+    with enter_layout(trainer.spec, batch, leading=0):
+        return trainer._checks.describe_microbatch_effect(state, shapes)
 
 
 def _leaf_shardings(state: State) -> tuple[NamedSharding, ...]:

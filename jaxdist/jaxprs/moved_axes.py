@@ -11,7 +11,14 @@ KEEP_AXES = {
     *PLACEMENTS,
     *("broadcast_in_dim", "transpose", "squeeze", "stack", "stop_gradient", "name", "device_put"),
     *("random_bits", "random_split", "random_fold_in", "random_wrap", "random_unwrap"),
-    *("random_seed", "optimization_barrier", "bitcast_convert_type"),
+    *(
+        "random_seed",
+        "random_gamma",
+        "reshape",
+        "pbroadcast",
+        "optimization_barrier",
+        "bitcast_convert_type",
+    ),
 }
 # The parameter that names the axes of each of these.
 AXIS_PARAMETERS = {
@@ -21,13 +28,16 @@ AXIS_PARAMETERS = {
     **dict.fromkeys(("cumsum", "cumprod", "cummax", "cummin", "cumlogsumexp"), "axis"),
     **dict.fromkeys(("split", "unstack", "top_k"), "axis"),
     **dict.fromkeys(("sort", "concatenate"), "dimension"),
-    "rev": "dimensions",
+    **dict.fromkeys(("rev", "reduce"), "dimensions"),
+    "all_gather": "all_gather_dimension",
+    "all_gather_invariant": "all_gather_dimension",
+    "reduce_scatter": "scatter_dimension",
 }
-OF_MATRICES = {"cholesky", "triangular_solve", "eigh", "qr", "svd", "lu"}
+OF_MATRICES = {"cholesky", "triangular_solve", "eigh", "qr", "svd", "lu", "eig"}
 
 
-def list_moved_axes(equation: JaxprEqn, position: int) -> Collection[int]:
-    """The axes of one operand along which it is not treated row by row; all, if that is unknown.
+def list_moved_axes(equation: JaxprEqn, position: int) -> Collection[int] | None:
+    """The axes of one operand along which it is not treated row by row; None if that is unknown.
 
     >>> import jax, jax.numpy as jnp
     >>> def find(function):
@@ -46,6 +56,10 @@ def list_moved_axes(equation: JaxprEqn, position: int) -> Collection[int]:
         return named if isinstance(named, tuple) else (named,)
     if name in OF_MATRICES:
         return axes[-2:]
+    if name == "tile":
+        return [i for i, copies in enumerate(params["reps"]) if copies != 1]
+    if name == "ragged_dot_general":  # Its rows belong to groups by their order.
+        return axes
     if name == "fft":
         return axes[-len(params["fft_lengths"]) :]
     if name == "dot_general":
@@ -72,4 +86,4 @@ def list_moved_axes(equation: JaxprEqn, position: int) -> Collection[int]:
         return params["dimension_numbers"].scatter_dims_to_operand_dims if position == 0 else ()
 
     is_plain = is_known(equation) and not list_nested_jaxprs(equation)
-    return () if is_plain and is_elementwise(equation) else axes
+    return () if is_plain and is_elementwise(equation) else None

@@ -3,8 +3,6 @@
 A value that is masked later, as in `where(x > 0, log(x), 0)`, reaches no result and so is never blamed.
 """
 
-import linecache
-import sysconfig
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -14,12 +12,9 @@ import numpy as np
 
 from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.editing import run_equation
-from jaxdist.jaxprs.questions import JAX_FOLDER, OWN_FOLDER
+from jaxdist.jaxprs.sources import describe_source
 from jaxdist.jaxprs.table import CALLS, HOST_CALLS, get_primitive_name
 from jaxdist.jaxprs.traversal import interpret, list_bodies
-
-LIBRARY_FOLDERS = (OWN_FOLDER, sysconfig.get_path("stdlib"))
-ENGINE_FOLDER = f"{OWN_FOLDER}execution"
 
 
 class Tracked(NamedTuple):
@@ -96,7 +91,7 @@ def _find_origin(equation: JaxprEqn, operands: Sequence[Tracked], result: Any) -
     )
     if result.dtype == np.float16 and np.isinf(np.asarray(result)[index]):
         origin += " in float16, which ends at 65504,"
-    origin += _describe_source(equation)
+    origin += describe_source(equation)
     return f"{suspects[0].origin}; then {origin}" if suspects else origin
 
 
@@ -110,29 +105,6 @@ def _describe_operand(array: Any, result_shape: tuple[int, ...], index: tuple[in
     if np.size(array) == 1:
         return _format_value(np.ravel(np.asarray(array)), (0,))
     return f"values up to {float(np.abs(np.asarray(array)).max(initial=0)):.4g}"
-
-
-def _describe_source(equation: JaxprEqn) -> str:
-    """Names the line of the loss that an equation comes from; a line of the user rather than a library's."""
-    traceback = equation.source_info.traceback
-    frames = []
-    for frame in traceback.frames if traceback else ():
-        if frame.file_name.startswith(ENGINE_FOLDER):
-            break  # The remaining frames have called the loss.
-        if not frame.file_name.startswith(JAX_FOLDER):
-            frames.append(frame)
-    if not frames:
-        return ""
-
-    frame = next((x for x in frames if not _is_library(x.file_name)), frames[0])
-    function = "" if frame is frames[0] else f" in {frames[0].function_name}, called"
-    code = linecache.getline(frame.file_name, frame.line_num).strip()
-    return f"{function} at {frame.file_name}:{frame.line_num}" + (f" `{code}`" if code else "")
-
-
-def _is_library(file_name: str) -> bool:
-    is_installed = "site-packages" in file_name or "dist-packages" in file_name
-    return is_installed or file_name.startswith(LIBRARY_FOLDERS)
 
 
 def _format_value(array: Any, index: tuple[int, ...]) -> str:

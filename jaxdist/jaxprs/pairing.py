@@ -9,6 +9,9 @@ from jax.extend import source_info_util
 from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.table import REARRANGEMENTS, get_primitive_name
 
+# The name of a call that takes the place of another equation begins with this; see `shrinking.py`.
+STAND_IN = "stand-in for "
+
 
 class Partner(NamedTuple):
     """The equation of the other trace that comes from the same code.
@@ -56,13 +59,26 @@ def pair_equations(program: Jaxpr, other: Jaxpr | None) -> list[tuple[JaxprEqn, 
     return [*zip(equations, partners, strict=True)]
 
 
-def _describe(equation: JaxprEqn) -> tuple[Hashable, ...]:
+def is_stand_in(equation: JaxprEqn) -> bool:
+    """Whether an equation only takes the place of another one."""
+    return str(equation.params.get("name")).startswith(STAND_IN)
+
+
+def name_operation(equation: JaxprEqn) -> str:
+    """The names of an equation's primitive and of the function that it calls, which a stand-in keeps."""
     name = equation.params.get("name")
-    return get_primitive_name(equation), str(name), len(equation.invars), len(equation.outvars)
+    if is_stand_in(equation):
+        return str(name).removeprefix(STAND_IN)
+    primitive = get_primitive_name(equation)
+    return primitive if name is None else f"{primitive} {name}"
+
+
+def _describe(equation: JaxprEqn) -> tuple[Hashable, ...]:
+    return name_operation(equation), len(equation.invars), len(equation.outvars)
 
 
 def _list_operations(equations: Sequence[JaxprEqn]) -> list[Hashable]:
-    return [_describe(x) for x in equations if get_primitive_name(x) not in REARRANGEMENTS]
+    return [_describe(x) for x in equations if name_operation(x) not in REARRANGEMENTS]
 
 
 def _number_by_order(equations: Sequence[JaxprEqn]) -> list[Hashable]:
@@ -70,7 +86,7 @@ def _number_by_order(equations: Sequence[JaxprEqn]) -> list[Hashable]:
     operations = 0
     for equation in equations:
         keys.append((operations, _describe(equation)))
-        operations += get_primitive_name(equation) not in REARRANGEMENTS
+        operations += name_operation(equation) not in REARRANGEMENTS
     return keys
 
 

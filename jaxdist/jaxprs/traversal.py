@@ -125,6 +125,15 @@ def find_read_variables(program: Jaxpr) -> set[Var]:
     return {x for x in (*operands, *program.outvars) if not isinstance(x, Literal)}
 
 
+def index_readers(program: Jaxpr) -> dict[Var, list[JaxprEqn]]:
+    """The equations of a jaxpr, by their first operand."""
+    readers: dict[Var, list[JaxprEqn]] = {}
+    for equation in program.eqns:
+        if equation.invars and not isinstance(equation.invars[0], Literal):
+            readers.setdefault(equation.invars[0], []).append(equation)
+    return readers
+
+
 def walk_constants(*programs: Jaxpr) -> Iterator[Any]:
     """The constants and literal operands of jaxprs, at any depth."""
     for program in programs:

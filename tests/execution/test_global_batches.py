@@ -532,7 +532,8 @@ def test_an_axis_worker_beside_the_worker_axis_is_rejected():
     ("make_batch", "message"),
     [
         (lambda mesh: np.ones((6, 4)), "6 examples, which 4 workers cannot share"),
-        (lambda mesh: (np.ones(8), np.ones(4)), "expected one number of examples"),
+        (lambda mesh: (np.ones(8), np.ones(4)), "different numbers of examples"),
+        (lambda mesh: (np.ones(8), np.ones(3)), "expected one number of examples"),
         (lambda mesh: place(np.ones((4, 8)), mesh, P(None, "data")), "write batch_axes=1"),
         (lambda mesh: {"text": np.array(["a"] * 4)}, "expected numbers"),
         (lambda mesh: {}, "holds no arrays"),

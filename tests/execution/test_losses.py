@@ -187,11 +187,11 @@ def test_gradients_of_gradients_are_those_of_jax(x64, devices):
 
 def layers(p, batch, key):
     @jax.checkpoint
-    def layer(c, row):
+    def layer(c, _):
         with jax.named_scope("tower"):
-            return jnp.tanh(c + row @ p["w"]), None
+            return jnp.tanh(c + batch @ p["w"]), None
 
-    return jnp.square(lax.scan(layer, jnp.zeros(4), batch)[0]).sum(), {}
+    return jnp.square(lax.scan(layer, jnp.zeros((len(batch), 4)), length=2)[0]).mean(), {}
 
 
 @pytest.mark.parametrize("devices", [1, 2])
@@ -242,16 +242,14 @@ def test_a_metric_may_scan_from_a_constant(form):
 @pytest.mark.medium
 @in_every_form_with_workers
 def test_what_a_loss_closes_over_stays_a_value_of_its_own(form):
-    table = jnp.arange(8.0)
+    table = jnp.arange(3.0)[None]
     trainer = form.execute(
         jd.all_reduce(optax.sgd(1.0)),
-        of_worker(lambda p, x: (table * x[:, 0]).mean() * p),
+        of_worker(lambda p, x: (table * x).mean() * p),
         workers=W,
     )
     state, _ = trainer.step(trainer.init(jnp.zeros(())), X)
-    np.testing.assert_allclose(
-        trainer.readout(state), -(table[None] * X[:, :, 0]).mean(), rtol=1e-5
-    )
+    np.testing.assert_allclose(trainer.readout(state), -(table[None] * X).mean(), rtol=1e-5)
 
 
 @pytest.mark.parametrize("parts", sample([1, 512, 1024], [1024]))

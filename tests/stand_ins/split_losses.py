@@ -1,5 +1,7 @@
 """Losses of a small language model, and the comparison of a split step with `jax.grad` on the whole batch."""
 
+import inspect
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -97,20 +99,35 @@ def take_step(loss_fn, batch=BATCH, *, params=PARAMS, algorithm=None, **options)
     ), metrics
 
 
+def find_plan(loss_fn, batch=BATCH, *, params=PARAMS, **options):
+    """How the parts compute a loss, from its shapes alone; None if they only average their results."""
+    trainer = jd.execute(jd.all_reduce(optax.sgd(1.0)), loss_fn, mesh=make_mesh(), **options)
+    trainer.check(trainer.abstract_state(params), batch)
+    (planned,) = trainer.spec.loss.plans.values()
+    return planned.plan
+
+
 def assert_close(got, expected, tolerance=2e-5):
-    got, expected = flatten(got), flatten(expected)
-    assert np.linalg.norm(got - expected) <= tolerance * max(np.linalg.norm(expected), 0.1)
+    for x, wanted in zip(*map(jax.tree.leaves, (got, expected)), strict=True):
+        x, wanted = flatten(x), flatten(wanted)
+        assert np.linalg.norm(x - wanted) <= tolerance * max(np.linalg.norm(wanted), 0.1)
 
 
-def assert_exact(loss_fn, batch=BATCH, **options):
+def make_first_key():
+    """The key that a loss gets in the first step, if its batch is not split."""
+    return jax.random.fold_in(jax.random.fold_in(jax.random.key(0), 0), 0)
+
+
+def assert_exact(loss_fn, batch=BATCH, *, params=PARAMS, **options):
     """Asserts that a step has the gradient, the loss and the metrics of the whole batch."""
 
     def with_metrics(params, batch):
-        result = loss_fn(params, batch)
+        takes_key = "key" in inspect.signature(loss_fn).parameters
+        result = loss_fn(params, batch, *[make_first_key()] * takes_key)
         return result if isinstance(result, tuple) else (result, {})
 
-    gradient, metrics = take_step(loss_fn, batch, **options)
-    (loss, aux), expected = jax.jit(jax.value_and_grad(with_metrics, has_aux=True))(PARAMS, batch)
+    gradient, metrics = take_step(loss_fn, batch, params=params, **options)
+    (loss, aux), expected = jax.jit(jax.value_and_grad(with_metrics, has_aux=True))(params, batch)
     assert_close(gradient, expected)
     for name, value in {"loss": loss, **aux}.items():
         assert np.shape(metrics[name]) == np.shape(value), name

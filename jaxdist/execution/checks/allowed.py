@@ -4,7 +4,14 @@ from collections.abc import Collection, Sequence
 
 from jaxdist.errors import Refused
 
-REFUSALS = ("batch_form", "fixed_key", "model_state", "split_batch", "worker_sum")
+REFUSALS = (
+    "batch_form",
+    "fixed_key",
+    "mixing_in_parts",
+    "model_state",
+    "split_batch",
+    "worker_sum",
+)
 
 
 def check_allowed(allow: str | Sequence[str]) -> tuple[str, ...]:

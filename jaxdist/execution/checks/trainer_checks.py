@@ -18,7 +18,6 @@ from jaxdist.execution.checks.allowed import refuse_unless_allowed
 from jaxdist.execution.loss import batch_axes as axes_of_batch
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.loss.model_calls import loss_arguments
-from jaxdist.execution.loss_probe import Sample, probe_workers
 from jaxdist.execution.sharding import offloading
 from jaxdist.execution.sharding.annotations import Annotations
 from jaxdist.execution.sharding.multiplied_state import (
@@ -34,7 +33,6 @@ from jaxdist.execution.step import evaluation_point
 from jaxdist.execution.step_spec import StepSpec, microbatch_shapes
 from jaxdist.execution.whole_batch.plan import Split
 from jaxdist.execution.whole_batch.planning import find_split
-from jaxdist.jaxprs.tracing import is_tracing
 from jaxdist.jaxprs.traversal import trace_flat
 from jaxdist.processes import equal_values
 from jaxdist.type_aliases import Params, PyTree
@@ -64,8 +62,6 @@ class TrainerChecks:
         self._checked_batches: set[Signature] = set()
         self._workers: dict[Signature, _Worker] = {}  # by the signature of a state
         self._shown_warnings: set[str] = set()
-        # The findings of the one measurement that a trainer makes.
-        self._measured: list[detectors.Finding] | None = None
 
     def check_step_once(self, state: State, batch: PyTree, *, leading: int) -> None:
         """Checks once per structure, shapes and dtypes, because the check traces the loss."""
@@ -157,36 +153,16 @@ class TrainerChecks:
         worker_traces.check(
             self._spec, self._mesh, params, rows, taken=reserved, is_private=_is_private(state)
         )
-        self.show(detectors.find_mistakes(self._trace_step(state, rows)))
-
-    @property
-    def has_measured(self) -> bool:
-        """Whether a sample has passed `measure`."""
-        return self._measured is not None
-
-    def measure(
-        self, sample: Sample, shapes: PyTree, *, is_compared: bool
-    ) -> list[detectors.Finding]:
-        """The findings for the first sample that has passed; `shapes` are those of the workers' batches."""
-        if self._measured is not None:
-            return self._measured
-        rows = worker_traces.without_axes(shapes, sample.leading + 1)
-        step = self._trace_step(sample.state, rows)._replace(is_compared=is_compared)
-        step = step._replace(is_first_step=not _is_private(sample.state))
-        if not is_tracing():
-            step = step._replace(probe=partial(probe_workers, self._spec, self._mesh, sample))
-        findings = list(detectors.find_split_effects(step))
-        if step.probe and not any(finding.refusal for finding in findings):
-            self._measured = findings
-        return findings
-
-    def show(self, findings: list[detectors.Finding]) -> None:
-        """Raises the first refusal, and warns once of each cost."""
-        for finding in findings:
+        for finding in detectors.find_mistakes(self._trace_step(state, rows)):
             if finding.refusal:
                 refuse_unless_allowed(finding.refusal, finding.warning, self._spec.execution.allow)
             else:
                 self.warn_once(finding.warning)
+
+    def describe_microbatch_effect(self, state: State, batch: PyTree) -> str:
+        """Why another `accumulate` would give another model, for a checked batch of all workers."""
+        rows = worker_traces.without_axes(batch, 1)
+        return detectors.describe_microbatch_effect(self._trace_step(state, rows))
 
     def _describe_worker(self, state: State) -> _Worker:
         signature = tree_signature(state)
@@ -211,7 +187,6 @@ class TrainerChecks:
             trace=worker_traces.loss_trace(self._spec, self._mesh, params, rows),
             weights=weights,
             inputs=inputs,
-            rows=rows,
             try_trace=lambda spec, batch: worker_traces.try_trace(spec, self._mesh, params, batch),
             arguments=worker_traces.make_arguments(self._spec, params, rows),
             enter_mesh=partial(self._spec.axes.enter_mesh, self._mesh),

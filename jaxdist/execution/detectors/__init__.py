@@ -12,7 +12,10 @@ from jaxdist.execution.detectors.lost_updates import watch_loss as watch_loss
 from jaxdist.execution.detectors.mesh_use import find_idle_axes, find_sum_within_worker
 from jaxdist.execution.detectors.random_keys import find_repeated_numbers
 from jaxdist.execution.detectors.rounded_decay import find_rounded_decay
-from jaxdist.execution.detectors.split_batches import find_split_effects as find_split_effects
+from jaxdist.execution.detectors.split_batches import (
+    describe_microbatch_effect as describe_microbatch_effect,
+)
+from jaxdist.execution.detectors.split_batches import find_split_costs
 
 DETECTORS = (
     find_lost_updates,
@@ -21,7 +24,7 @@ DETECTORS = (
     find_sum_within_worker,
     find_idle_axes,
     find_rounded_decay,
-    find_split_effects,
+    find_split_costs,
 )
 
 

@@ -32,6 +32,18 @@ def find_repeated_numbers(step: TracedStep) -> Iterator[Finding]:
         )
         return
 
+    step_position = len(program.in_avals) - 2
+    if (
+        step.spec.loss.is_private
+        and step.spec.traced.takes_step
+        and _draws_for_examples(step, fixed=[step_position])
+    ):
+        yield Finding(
+            f"{step.trace.name} draws random numbers for its examples from the step alone, so under "
+            "differential privacy they are the same for all records; draw from the key that it is given",
+            refusal=REFUSAL,
+        )
+
     layout = step.inputs.layout
     positions = locate_keys(step.weights, step.inputs)
     if layout is None or not positions:

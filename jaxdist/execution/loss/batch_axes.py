@@ -5,6 +5,7 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
+from jax.sharding import NamedSharding
 
 from jaxdist.data.example_axes import (
     LeafAxes,
@@ -48,10 +49,16 @@ def resize_shapes(batch: PyTree, axes: LeafAxes, *, times: int = 1, parts: int =
             return x
         shape = list(x.shape)
         shape[axis] = shape[axis] * times // parts
-        return jax.ShapeDtypeStruct(shape, x.dtype)
+        return jax.ShapeDtypeStruct(shape, x.dtype, sharding=_get_replicated(x))
 
     leaves, structure = jax.tree.flatten(batch)
     return structure.unflatten(map(resize, leaves, axes, strict=True))
+
+
+def _get_replicated(x: Any) -> Any:
+    """The sharding of a shape that only says on which mesh it is."""
+    sharding = x.sharding if isinstance(x, jax.ShapeDtypeStruct) else None
+    return sharding if isinstance(sharding, NamedSharding) and not sharding.spec else None
 
 
 def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int) -> None:
@@ -64,27 +71,35 @@ def check(axes: PyTree, batch: PyTree, *, leading: int, parts: int) -> None:
       parts: number of microbatches.
 
     Raises:
-      Refused: the leaves have different numbers of examples, or a number that `parts` does not divide.
+      Refused: a leaf has a number of examples that `parts` does not divide.
     """
     leaf_axes = find_axes(axes, batch, leading=leading + 1)
-    shapes = {
-        f"batch{jax.tree_util.keystr(path)}": jnp.shape(x)[leading + 1 :]
-        for (path, x), axis in zip(jax.tree.leaves_with_path(batch), leaf_axes, strict=True)
+    for (path, x), axis in zip(jax.tree.leaves_with_path(batch), leaf_axes, strict=True):
+        length = 0 if axis is None else jnp.shape(x)[leading + 1 + axis]
+        if length % parts == 0:
+            continue
+        if len(set(list_lengths(batch, leaf_axes, leading=leading + 1))) > 1:
+            raise Refused(describe_lengths(batch, leaf_axes, leading=leading + 1, parts=parts))
+        raise Refused(
+            f"batch{jax.tree_util.keystr(path)} has {length} examples a worker, which accumulate={parts} "
+            f"does not divide; give every worker a multiple of {parts} examples"
+        )
+
+
+def describe_lengths(batch: PyTree, axes: LeafAxes, *, leading: int = 0, parts: int = 1) -> str:
+    """The message for a batch that cannot be split because its arrays have different lengths."""
+    listing = ", ".join(
+        f"batch{jax.tree_util.keystr(path)} {list(jnp.shape(x)[leading:])}"
+        for (path, x), axis in zip(jax.tree.leaves_with_path(batch), axes, strict=True)
         if axis is not None
-    }
-    lengths = list_lengths(batch, leaf_axes, leading=leading + 1)
-    if parts > 1 and len(set(lengths)) > 1:
-        listing = ", ".join(f"{name} {list(shape)}" for name, shape in shapes.items())
-        raise Refused(
-            f"accumulate={parts} splits the examples of a worker, but leaves have different numbers of "
-            f"examples: {listing}; mark leaves that hold no examples: batch_axes={{'NAME': None}}, and "
-            "time-major ones with 1"
-        )
-    if lengths and lengths[0] % parts:
-        raise Refused(
-            f"{next(iter(shapes))} has {lengths[0]} examples a worker, which accumulate={parts} does not "
-            f"divide; give every worker a multiple of {parts} examples"
-        )
+    )
+    cause = (
+        f"accumulate={parts} splits the examples of a worker" if parts > 1 else "the batch is split"
+    )
+    return (
+        f"{cause}, but leaves have different numbers of examples: {listing}; mark leaves that hold no "
+        "examples: batch_axes={'NAME': None}, and time-major ones with 1"
+    )
 
 
 def describe_uneven_shares(axes: PyTree, batch: PyTree, *, parts: int, devices: int) -> str:

@@ -28,10 +28,12 @@ class Notes:
     Attributes:
       statistics: the shapes of the running statistics that it has written.
       lost_updates: describes its changes that the next step does not see.
+      shape_error: what it has raised for these shapes, if its jaxpr is derived from those for more examples.
     """
 
     statistics: list[tuple[int, ...]] = field(default_factory=list)
     lost_updates: list[str] = field(default_factory=list)
+    shape_error: Exception | None = None
 
 
 class LossTrace(NamedTuple):

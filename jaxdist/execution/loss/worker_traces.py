@@ -7,6 +7,8 @@ from typing import Any
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
+from jaxdist.data.example_axes import list_lengths
+from jaxdist.errors import Refused
 from jaxdist.execution.loss import after_update, batch_axes
 from jaxdist.execution.loss.loss_trace import LossTrace, check_loss
 from jaxdist.execution.loss.model_calls import UPDATED, Inputs, Weights, loss_arguments
@@ -85,9 +87,14 @@ def check(
 
     try:
         aux = check_with_batch(microbatch_shapes(spec, rows))
-    except Exception:
+    except Exception as error:
         if execution.accumulate > 1:  # The cause may be that statistics in the batch were split.
             batch_axes.check_returned(execution.batch_axes, rows, check_with_batch(rows))
+        axes = batch_axes.find_axes(execution.batch_axes, rows)
+        is_cut = execution.accumulate > 1 or (spec.axes.has_global_batches and spec.workers > 1)
+        if is_cut and len(set(list_lengths(rows, axes))) > 1 and not isinstance(error, Refused):
+            lengths = batch_axes.describe_lengths(rows, axes, parts=execution.accumulate)
+            raise Refused(lengths) from error
         raise
 
     updated = loss_trace(spec, mesh, params, rows).result[1].get(UPDATED, {})

@@ -1,4 +1,4 @@
-"""Traces a loss for a part of its batch and for the whole, and makes its plan."""
+"""Decides how the parts of a batch compute a loss, or rejects it."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -8,23 +8,21 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.local_updates import privacy
-from jaxdist.execution.checks.allowed import refuse_unless_allowed
 from jaxdist.execution.loss import declared_metrics
-from jaxdist.execution.loss.batch_axes import resize_shapes, select_examples
+from jaxdist.execution.loss.batch_axes import select_examples
 from jaxdist.execution.loss.loss_trace import LossTrace
 from jaxdist.execution.loss.model_calls import Inputs, Weights
-from jaxdist.execution.loss.worker_traces import cast_shapes
-from jaxdist.execution.step_spec import StepSpec, microbatch_shapes, name_workers
-from jaxdist.execution.whole_batch.outline import LOSS, Outline, Role, list_results, outline_loss
-from jaxdist.execution.whole_batch.plan import Plan, Split
+from jaxdist.execution.step_spec import StepSpec
+from jaxdist.execution.whole_batch import refusals
+from jaxdist.execution.whole_batch.choices import Choices, Keep
+from jaxdist.execution.whole_batch.events import Doubt, Mixing
+from jaxdist.execution.whole_batch.outline import LOSS, Outline, Role, Traces, outline_loss
+from jaxdist.execution.whole_batch.plan import Plan, Split, order_passes
 from jaxdist.execution.whole_batch.programs import Programs
+from jaxdist.execution.whole_batch.tracing import Part
 from jaxdist.execution.worker_map import STATE_AXES
-from jaxdist.jaxprs import list_output_types
 from jaxdist.jaxprs.traversal import trace_flat
-from jaxdist.utils.result_warnings import ignore_warnings
 
-# With this name in `allow=`, each part of a batch has a loss of its own.
-REFUSAL = "split_batch"
 # A loss that needs more forward passes before its gradient is rejected.
 MOST_PASSES = 6
 
@@ -70,177 +68,186 @@ def trace_split(spec: StepSpec, over_workers: Callable[..., Any], state: State) 
 def plan_loss(spec: StepSpec, split: Split, weights: Weights, inputs: Inputs) -> Planned:
     """The plan for the arguments of one worker, or their shapes. Call it under the mesh of a worker."""
     plans = spec.loss.plans
-    if plans is None or spec.loss.is_private or spec.workers == split.microbatches == 1:
+    is_alone = spec.workers == split.microbatches == 1 and not spec.first
+    if plans is None or spec.loss.is_private or is_alone:
         return Planned()
-    arguments = _make_part_shapes(spec, weights, inputs)
-    part = spec.traced.trace(*arguments)
-    key = id(part), split  # The loss keeps its traces.
+    part = Part(spec, weights, inputs)
+    key = id(part.trace), split  # The loss keeps its traces.
     if key not in plans:
-        plans[key] = _make_plan(spec, split, part, arguments)
+        planned = _make_plan(part, split)
+        error = part.trace.notes.shape_error
+        if error is not None and (planned.plan is None or planned.plan.programs.has_stand_in):
+            raise error
+        plans[key] = planned
     return plans[key]
 
 
-def outline_two_parts(
-    spec: StepSpec, split: Split, weights: Weights, inputs: Inputs
-) -> tuple[LossTrace, Outline] | None:
-    """The trace and the outline of a batch of two parts; None if the loss takes no such batch."""
-    arguments = _make_part_shapes(spec, weights, inputs)
-    part = spec.traced.trace(*arguments)
-    double = _trace_larger(spec, part, arguments, times=2)
-    if double is None:
-        return None
-    skipped = _list_own_state(split, part, arguments)
-    return double, outline_loss(
-        part, double, arguments, parts=2, is_larger=split.parts > 1, skipped=skipped
-    )
+def _make_plan(part: Part, split: Split) -> Planned:
+    allow = part.spec.execution.allow
+    if split.microbatches * split.workers == 1 or refusals.SPLIT_BATCH in allow:
+        return _plan_separate_losses(part, split)
+    if split.workers > 1 and not split.is_global:
+        return _plan_own_batches(part, split)
+
+    whole = part.trace_larger(split.parts)
+    if isinstance(whole, Exception):
+        raise refusals.make_trace_error(part, split, whole) from whole
+    traces = part.describe(whole, split.parts)._replace(shares_state=split.workers > 1)
+    outline = _outline(part, split, traces)
+    if outline.solved and split.workers > 1 and part.spec.algorithm.active is not None:
+        refusals.reject_absent_workers(part, split, outline.solved[0])
+        if split.microbatches > 1:
+            return _make_plan(part, Split(split.microbatches))
+        outline = _outline(part, split, traces, Keep.ALL)
+    return _finish(part, split, traces, outline)
 
 
-def _make_part_shapes(spec: StepSpec, weights: Weights, inputs: Inputs) -> tuple[Weights, Inputs]:
-    batch = microbatch_shapes(spec, inputs.batch)
-    return cast_shapes(spec, weights, inputs._replace(batch=batch, loss_scale=None, parts=None))
+def _outline(part: Part, split: Split, traces: Traces, keep: Keep = Keep.NOTHING) -> Outline:
+    """The outline that keeps least within the parts, and needs few enough passes."""
+    if refusals.MIXING in part.spec.execution.allow:
+        keep = max(keep, Keep.MODEL)
+    attempts = [Choices(keep), Choices(keep, gathers_for_sums=True)]
+    if keep:
+        attempts.append(Choices(max(keep, Keep.SUMS_IN_MODEL), gathers_for_sums=True))
+
+    first = None
+    for choices in attempts:
+        outline = outline_loss(traces, choices)
+        first = first or outline
+        if outline.order_reader:
+            return outline
+        passes = order_passes(outline)
+        is_cheap = passes is not None and sum(x.runs_model for x in passes) <= MOST_PASSES
+        is_worse = outline.failures.keys() - first.failures.keys()
+        if (is_cheap and not is_worse) or (LOSS in first.failures and not keep):
+            refusals.check_outline(part, split, outline)
+            return outline
+    assert first is not None
+    raise refusals.make_passes_error(part, split, first)
 
 
-def _make_plan(
-    spec: StepSpec, split: Split, part: LossTrace, arguments: tuple[Weights, Inputs]
-) -> Planned:
-    is_merged = split.microbatches * split.workers > 1 and REFUSAL not in spec.execution.allow
-    if not is_merged and not _may_have_rows(spec, part, arguments):
-        return Planned()
-    times = split.parts if split.parts > 1 else max(split.workers, 2)
-    whole = _trace_larger(spec, part, arguments, times=times)
-    if whole is None:
-        return Planned()
-    rows = _find_rows(part, whole, arguments)
-    if not is_merged:
-        return Planned(rows)
-
-    is_larger = split.parts > 1
-    skipped = _list_own_state(split, part, arguments)
-    outline = outline_loss(
-        part, whole, arguments, parts=times, is_larger=is_larger, skipped=skipped
-    )
-    if outline.normalizes_one_term:
-        refuse_unless_allowed(
-            REFUSAL,
-            f"{part.name} normalizes each feature over the examples, but {describe_split(spec, split)} of a "
-            "single example, whose normalized features are zero; use larger parts, or a layer or group norm",
-            spec.execution.allow,
-        )
+def _finish(part: Part, split: Split, traces: Traces, outline: Outline) -> Planned:
+    rows = part.find_rows(traces.whole)
     if not (outline.from_totals or outline.feedback):
         return Planned(rows, outline)
-
-    plan = _plan_true_totals(spec, split, part, arguments, outline)
-    if plan is None:
-        programs = Programs(outline, part.program, whole.program if is_larger else None)
-        plan = Plan(split, part.result, outline, programs)
-    if plan.is_circular or sum(each.runs_model for each in plan.passes) > MOST_PASSES:
-        refuse_unless_allowed(
-            REFUSAL,
-            f"{part.name} passes sums over all examples back to the examples again and again, as a Sinkhorn "
-            f"iteration does, but {describe_split(spec, split)}; write {suggest_whole_batch(spec, split)}",
-            spec.execution.allow,
-        )
-    return Planned(rows, outline, plan)
+    whole = traces.whole.program if traces.is_larger else None
+    programs = Programs(outline, part.trace.program, whole)
+    return Planned(rows, outline, Plan(split, part.trace.result, outline, programs))
 
 
-def _plan_true_totals(
-    spec: StepSpec, split: Split, part: LossTrace, arguments: tuple[Weights, Inputs], own: Outline
-) -> Plan | None:
+def _trace_more_examples(part: Part, times: int) -> LossTrace | None:
+    """A trace that shows which arrays have examples. Shorter arrays of floats may have none."""
+    whole = part.trace_larger(times)
+    if isinstance(whole, Exception) and len(part.lengths) > 1:
+        whole = _trace_longest_arrays(part, times)
+    return None if isinstance(whole, Exception) else whole
+
+
+def _trace_longest_arrays(part: Part, times: int) -> LossTrace | Exception:
+    axes, rows = select_examples(part.spec.execution.batch_axes, part.inputs.batch)
+    return part.trace_larger(times, axes) if rows else ValueError("a batch of graphs")
+
+
+def _plan_separate_losses(part: Part, split: Split) -> Planned:
+    """Each part has a loss of its own, but still needs its own random numbers."""
+    spec = part.spec
+    is_cut = spec.axes.has_global_batches or split.microbatches > 1
+    has_two_lengths = is_cut and len(part.lengths) > 1
+    needs_analysis = part.may_share_draws() or has_two_lengths
+    times = max(split.parts, 2)
+    whole = _trace_more_examples(part, times) if needs_analysis or part.may_have_rows() else None
+    if whole is None:
+        return Planned()
+    if not needs_analysis:
+        return Planned(part.find_rows(whole))
+
+    traces = part.describe(whole, times, has_own_keys=not is_cut)
+    traces = traces._replace(is_larger=False, skipped=range(len(part.results)))
+    outline = outline_loss(traces, Choices())
+    doubts = outline.events.select(Doubt, outline.of_others).values()
+    if has_two_lengths and any(x.reads_order and x.mixing is Mixing.CERTAIN for x in doubts):
+        raise refusals.make_lengths_error(part)
+    return _finish(part, Split(split.microbatches), traces, outline)._replace(outline=None)
+
+
+def _plan_own_batches(part: Part, split: Split) -> Planned:
+    """With `workers=N`, each worker has a batch of its own, which may be no slice of a larger one."""
+    microbatches = split.microbatches
+    times = microbatches if microbatches > 1 else split.workers
+    whole = part.trace_larger(times) if microbatches > 1 else _trace_more_examples(part, times)
+    if not isinstance(whole, LossTrace):
+        return _make_plan(part, Split(microbatches))
+    traces = _describe_own_batches(part, split, whole, times)
+    own = _outline(part, split, traces)
+
+    if (
+        own.order_reader and len(part.lengths) > 1
+    ):  # It looks up class weights, or the nodes of a graph.
+        whole = _trace_longest_arrays(part, times)
+        if not isinstance(whole, LossTrace):
+            return _make_plan(part, Split(microbatches))
+        if microbatches == 1:
+            traces = _describe_own_batches(part, split, whole, times)
+            own = _outline(part, split, traces)
+    if (
+        own.order_reader and microbatches == 1 and part.lengths == {1}
+    ):  # It takes its example with `x[0]`.
+        return _make_plan(part, Split(1))
+
+    doubt = own.order_reader or next(iter(own.solved), None)
+    if doubt is None:
+        return _plan_true_totals(part, split, traces, own) or _finish(part, split, traces, own)
+    if not own.order_reader and part.spec.algorithm.active is None:
+        planned = _plan_true_totals(part, split, traces, own)
+        if planned is not None:
+            return planned
+
+    refusals.reject_own_batches(part, split, doubt)
+    if microbatches > 1:
+        return _make_plan(part, Split(microbatches))
+    own = _outline(part, split, traces, Keep.ALL)
+    return _plan_true_totals(part, split, traces, own) or _finish(part, split, traces, own)
+
+
+def _describe_own_batches(part: Part, split: Split, whole: LossTrace, times: int) -> Traces:
+    is_whole_worker = split.microbatches == 1
+    traces = part.describe(whole, times, has_own_keys=is_whole_worker)
+    state = [i for i, x in enumerate(part.results) if is_whole_worker and x.role is Role.STATE]
+    skipped = [*traces.skipped, *state]
+    return traces._replace(is_larger=not is_whole_worker, skipped=skipped, has_order=False)
+
+
+def _plan_true_totals(part: Part, split: Split, own_traces: Traces, own: Outline) -> Planned | None:
     """With `workers=N`, the plan for a loss that does not grow with its batch; None for any other.
 
     The mean of the workers' counts would spoil `maximum(count, 1)` or `count - 1`. What is a mean over the
     workers in the outline of a worker's `own` batch stays one.
     """
     roles = {own.results[i].role for i in own.from_totals}
-    if split.is_global or split.workers == 1 or roles & {Role.STATE, Role.CARRIED}:
+    has_totals = own.from_totals or sum(own.feedback) & ~own.events.keys
+    if not has_totals or roles & {Role.STATE, Role.CARRIED}:
         return None
     split = split._replace(is_global=True, averages_sums=True)
-    whole = _trace_larger(spec, part, arguments, times=split.parts)
-    if whole is None:
+    whole = own_traces.whole if split.microbatches == 1 else part.trace_larger(split.parts)
+    if isinstance(whole, Exception):
         return None
 
     changed = {*own.from_totals, *own.with_feedback}
-    skipped = [
-        i for i, x in enumerate(own.results) if i not in changed and x.role is not Role.WEIGHTED
-    ]
-    outline = outline_loss(
-        part, whole, arguments, parts=split.parts, is_larger=True, skipped=skipped
-    )
+    declared = Role.WEIGHTED, Role.SUMMED, Role.DECLARED
+    skipped = [i for i, x in enumerate(own.results) if i not in changed and x.role not in declared]
+    traces = own_traces._replace(whole=whole, parts=split.parts, is_larger=True, skipped=skipped)
+    outline = _outline(part, split, traces._replace(has_order=True), own.choices.keep)
     loss = outline.from_totals.get(LOSS)
-    if (loss is not None and loss.degree > 0) or any(
-        bit & outline.of_others for bit in outline.feedback
-    ):
+    sums = [bit for bit, x in outline.feedback.items() if not (x.is_key or x.source.is_gathered)]
+    if (loss is not None and loss.degree > 0) or sum(sums) & outline.of_others:
         return None
-    return Plan(split, part.result, outline, Programs(outline, part.program, whole.program))
+    return _finish(part, split, traces, outline)
 
 
-def describe_split(spec: StepSpec, split: Split) -> str:
-    """Names the options that split the batch."""
-    options = [name_workers(spec)] if split.workers > 1 else []
-    if split.microbatches > 1:
-        options.append(f"accumulate={split.microbatches}")
-    return f"with {' and '.join(options)} the batch has {split.workers * split.microbatches} parts"
-
-
-def suggest_whole_batch(spec: StepSpec, split: Split) -> str:
-    """What to write so that the loss sees its whole batch."""
-    options = []
-    if split.workers > 1:
-        call = f"jd.execute without {name_workers(spec)}, on global batches"
-        of_run = f"workers=1, spread_examples=True and a batch {spec.workers} times as large"
-        options.append(of_run if spec.is_of_run else call)
-    if split.microbatches > 1:
-        options.append("accumulate=1")
-    return ", and ".join(options)
-
-
-def _list_own_state(split: Split, part: LossTrace, arguments: tuple[Weights, Inputs]) -> list[int]:
-    """With `workers=N`, each worker has the state of its own batch."""
-    results = list_results(part, arguments[1].batch)
-    is_own = split.parts == 1
-    return [i for i, x in enumerate(results) if is_own and x.role is Role.STATE]
-
-
-def _trace_larger(
-    spec: StepSpec, part: LossTrace, arguments: tuple[Weights, Inputs], *, times: int
-) -> LossTrace | None:
-    """None if a part is no slice of a larger batch, as a graph is, or if the loss is written for one size."""
-    weights, inputs = arguments
-    axes, rows = select_examples(spec.execution.batch_axes, inputs.batch)
-    if not rows:
+def outline_two_parts(part: Part) -> Outline | None:
+    """The outline of a batch of two such parts; None if the loss takes no such batch."""
+    double = part.trace_larger(2)
+    if isinstance(double, Exception):
         return None
-    batch = resize_shapes(inputs.batch, axes, times=times)
-    try:
-        with ignore_warnings():
-            whole = spec.traced.trace(*cast_shapes(spec, weights, inputs._replace(batch=batch)))
-    except Exception:  # A loss may fail for other shapes in any way.
-        return None
-    return whole if jax.tree.structure(whole.result) == jax.tree.structure(part.result) else None
-
-
-def _list_metrics(part: LossTrace, arguments: tuple[Weights, Inputs]) -> dict[int, Any]:
-    results = list_results(part, arguments[1].batch)
-    return {i: x.path for i, x in enumerate(results) if x.role in (Role.METRIC, Role.CARRIED)}
-
-
-def _may_have_rows(spec: StepSpec, part: LossTrace, arguments: tuple[Weights, Inputs]) -> bool:
-    """Whether it is worth a second trace to find out."""
-    if spec.execution.accumulate == 1 and spec.execution.metrics == "workers":
-        return False
-    _, rows = select_examples(spec.execution.batch_axes, arguments[1].batch)
-    results = list_output_types(part.program)
-    avals = [results[i] for i in _list_metrics(part, arguments)]
-    return bool(rows) and any(length % rows == 0 for x in avals for length in x.shape)
-
-
-def _find_rows(
-    part: LossTrace, whole: LossTrace, arguments: tuple[Weights, Inputs]
-) -> declared_metrics.RowAxes:
-    rows = []
-    results = [list_output_types(trace.program) for trace in (part, whole)]
-    for i, path in _list_metrics(part, arguments).items():
-        own, larger = (types[i].shape for types in results)
-        if own != larger:
-            axes = [axis for axis in range(len(own)) if own[axis] != larger[axis]]
-            rows.append((path, axes[0] if len(own) == len(larger) else None))
-    return tuple(rows)
+    keep = Keep.SUMS_IN_MODEL if refusals.MIXING in part.spec.execution.allow else Keep.NOTHING
+    return outline_loss(part.describe(double, 2), Choices(keep))

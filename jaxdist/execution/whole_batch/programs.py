@@ -8,15 +8,16 @@ from typing import Any
 
 import jax
 import jax.numpy as jnp
-from jax import lax
 
 from jaxdist.execution.loss.model_calls import is_own_derivative
 from jaxdist.execution.whole_batch.events import Feedback, Total
 from jaxdist.execution.whole_batch.fused import call_fused
+from jaxdist.execution.whole_batch.layouts import Layout, cut_rows, join_rows
 from jaxdist.execution.whole_batch.outline import Outline
 from jaxdist.execution.whole_batch.steps import is_transparent
 from jaxdist.jaxprs import Atom, Jaxpr, JaxprEqn, list_input_types
 from jaxdist.jaxprs.editing import Cut, list_types, make_slicer, remove_dead_code, remove_prints
+from jaxdist.jaxprs.pairing import is_stand_in
 from jaxdist.jaxprs.taps import Tap, Tapped, get_tapped_shape, get_tapped_type, run_tapped
 from jaxdist.jaxprs.traversal import walk_equations
 from jaxdist.jaxprs.widening import Value, round_to, run_wide
@@ -35,9 +36,10 @@ class Programs:
       whole: that for the whole batch; None if the batch has the size of a part.
 
     Attributes:
-      totals: the sums and extremes that the tail reads, by their bits.
+      totals: the sums, extremes and rows that the tail reads, by their bits.
       feedback: what the tail gives back to the parts, by its bit.
       changes_mesh: whether the loss runs under another mesh than the step, such as one with explicit axes.
+      has_stand_in: whether a part still needs an equation for which it is too small.
     """
 
     def __init__(self, outline: Outline, part: Jaxpr, whole: Jaxpr | None) -> None:
@@ -48,12 +50,15 @@ class Programs:
         self._averaged = [i for i in range(len(outline.results)) if i not in self._from_totals]
         self._part_trace = part
         self._whole_trace = part if whole is None else whole
-        self._fed_shapes = {bit: get_tapped_shape(part, x.part) for bit, x in self.feedback.items()}
+        events = self.totals | self.feedback
+        self._shapes = {bit: get_tapped_shape(part, x.part) for bit, x in events.items()}
+        self._fed_shapes = {bit: self._shapes[bit] for bit in self.feedback}
 
         program = self._trace_part()
         # A part's own mean may be 0 / 0, and a scan would multiply that with a cotangent of zeros.
         live, is_read = remove_dead_code(program)
         self._part = Cut(live, [*compress(range(len(is_read)), is_read)])
+        self.has_stand_in = any(map(is_stand_in, walk_equations(live)))
         self._cut_part = cache(make_slicer(remove_prints(program)))
         self._cut_tail = cache(make_slicer(remove_prints(self._trace_tail())))
 
@@ -81,21 +86,47 @@ class Programs:
         values = self._run_tail(self._cut_tail(tuple(places)), arguments, totals)
         return {i: jnp.asarray(x.array) for i, (x, _) in zip(places.values(), values, strict=True)}
 
+    def list_tail_arguments(self, indices: Collection[int] | None = None) -> list[int]:
+        """The positions of the arguments that the tail reads for some results; None means for anything."""
+        places = range(len(self._from_totals) + len(self.feedback))
+        if indices is not None:
+            places = _locate(self._from_totals, indices, start=0)
+        count = len(self._whole_trace.invars)
+        return [i for i in self._cut_tail(tuple(places)).reads if i < count]
+
     def compute_feedback(
-        self, bits: Collection[int], arguments: Sequence[Any], totals: Arrays, position: jax.Array
+        self, bits: Collection[int], arguments: Sequence[Any], totals: Arrays
     ) -> Arrays:
-        """What goes into the examples of the part at a position of the whole batch."""
+        """What goes into the examples. Rows have a leading axis of all parts."""
         places = _locate(self.feedback, bits, start=len(self._from_totals))
         values = self._run_tail(self._cut_tail(tuple(places)), arguments, totals)
         fed = {}
         for bit, (value, atom) in zip(places.values(), values, strict=True):
-            feedback = self.feedback[bit]
-            shape = self._fed_shapes[bit].shape
-            leading = len(shape) - get_tapped_type(self._part_trace, feedback.part).ndim
-            array = _take_rows(jnp.asarray(round_to(value, atom)), shape, leading, position)
-            is_used = position == 0 if feedback.is_start else True
-            fed[bit] = jnp.where(is_used, array, jnp.zeros_like(array))
+            array = jnp.asarray(round_to(value, atom))
+            is_rows = self.feedback[bit].layout is not None
+            fed[bit] = self.cut(bit, array) if is_rows else _fit(array, self._shapes[bit].shape)
         return fed
+
+    def cut(self, bit: int, array: jax.Array) -> jax.Array:
+        """The rows of a total or a feedback, with a leading axis of all parts."""
+        return cut_rows(array, self._find_layout(bit), self._shapes[bit].shape)
+
+    def join(self, bit: int, parts: jax.Array) -> jax.Array:
+        """The inverse of `cut`, for a total."""
+        shape = get_tapped_shape(self._whole_trace, self.totals[bit].whole).shape
+        return join_rows(parts, self._find_layout(bit), shape)
+
+    def list_gathered_shapes(self) -> list[tuple[int, ...]]:
+        """Those of the totals that are rows."""
+        rows = [x for x in self.totals.values() if x.layout is not None]
+        return [get_tapped_shape(self._whole_trace, x.whole).shape for x in rows]
+
+    def _find_layout(self, bit: int) -> Layout:
+        """Inside of scans, the layout of a flat array repeats for each iteration."""
+        event = self.totals.get(bit) or self.feedback[bit]
+        assert event.layout is not None, "only rows have a layout"
+        inner = get_tapped_type(self._part_trace, event.part)
+        return event.layout.repeat(math.prod(self._shapes[bit].shape) // inner.size)
 
     def _run_cut(self, cut: Cut, arguments: Sequence[Any], fed: Arrays) -> list[jax.Array]:
         inputs = dict(enumerate(arguments))
@@ -168,15 +199,13 @@ def _locate(keys: Collection[int], chosen: Collection[int], *, start: int) -> di
     return {position: key for position, key in enumerate(keys, start) if key in chosen}
 
 
-def _take_rows(
-    x: jax.Array, shape: tuple[int, ...], leading: int, position: jax.Array
-) -> jax.Array:
-    """The rows of one part, if an array has some for the whole batch."""
-    parts = x.size // max(math.prod(shape), 1)
-    if parts <= 1:
+def _fit(x: jax.Array, shape: tuple[int, ...]) -> jax.Array:
+    """An array that is the same for all examples, in the shape that a part needs."""
+    if x.size == math.prod(shape):
         return x.reshape(shape)
-    axis = leading
-    if x.ndim == len(shape):
-        axis = next(i for i in range(x.ndim) if x.shape[i] != shape[i])
-    rows = x.shape[axis] // parts
-    return lax.dynamic_slice_in_dim(x, position * rows, rows, axis).reshape(shape)
+    if x.ndim != len(shape):  # A part of one example has lost that axis.
+        return x.reshape(-1, *shape)[0]
+    first_rows = tuple(
+        slice(None if old == new else 1) for old, new in zip(x.shape, shape, strict=True)
+    )
+    return jnp.broadcast_to(x[first_rows], shape)

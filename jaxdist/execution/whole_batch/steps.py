@@ -1,16 +1,12 @@
 """One equation of a loss with its partner in the trace of a part, and what it does with examples."""
 
 import math
+import os
+from collections.abc import Callable
 from typing import NamedTuple
 
-import jax.numpy as jnp
-
 from jaxdist.execution.loss.model_calls import is_own_derivative
-from jaxdist.execution.whole_batch.edges import (
-    Edge,
-    Shapes,
-    is_row_wise,
-)
+from jaxdist.execution.whole_batch.edges import Edge, Shapes
 from jaxdist.execution.whole_batch.values import (
     ACCUMULATIONS,
     COPIES,
@@ -19,33 +15,51 @@ from jaxdist.execution.whole_batch.values import (
 )
 from jaxdist.jaxprs import Jaxpr, JaxprEqn
 from jaxdist.jaxprs.bodies import can_replace_bodies
-from jaxdist.jaxprs.pairing import Partner
+from jaxdist.jaxprs.moved_axes import list_moved_axes
+from jaxdist.jaxprs.pairing import Partner, is_stand_in
 from jaxdist.jaxprs.questions import JAX_FOLDER
-from jaxdist.jaxprs.table import CALLS, count_scan_operands, get_primitive_name
+from jaxdist.jaxprs.table import CALLS, KERNELS, count_scan_operands, get_primitive_name, is_known
 from jaxdist.jaxprs.taps import Tap
-from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs
+from jaxdist.jaxprs.traversal import interpret, list_nested_jaxprs, walk_equations
+
+LAYERS = ("dot_general", "conv_general_dilated", "ragged_dot", *KERNELS)
 
 
 class Scope(NamedTuple):
     """Where a body is.
 
     Attributes:
+      parts: how many times as many examples the whole batch has as a part.
       whole: its path in the trace of the whole batch.
       part: that in the trace of a part; None if its operands cannot be tapped there.
       has_shapes: whether its partner has the shapes of a part.
       is_chunk: whether a scan over the examples gives it a few of them, whose shape never grows.
       is_fused: whether it has a custom derivative, which takes no feedback.
+      is_closed: whether rows can be neither gathered nor fed inside of it.
+      is_keyed: whether a random number decides if it runs.
+      owner: the equation around it that runs on the whole batch if anything in the body has to.
+      caller: the call of the function of `jax.numpy` that it belongs to, which alone knows the user's line.
+      misaligned_by: if a scan gives it chunks that differ between the traces, the reshapes that make these.
     """
 
+    parts: int
     whole: Tap = ()
     part: Tap | None = ()
     has_shapes: bool = True
     is_chunk: bool = False
     is_fused: bool = False
+    is_closed: bool = False
+    is_keyed: bool = False
+    owner: Step | None = None
+    caller: JaxprEqn | None = None
+    misaligned_by: int = 0
 
 
 class Step(NamedTuple):
-    """An equation of the whole batch, with its partner, its operands and the shapes of its results."""
+    """An equation of the whole batch, with its partner, its operands and the shapes of its results.
+
+    `list_readers()` returns the equations of its jaxpr that have the same first operand.
+    """
 
     equation: JaxprEqn
     partner: Partner | None
@@ -53,6 +67,7 @@ class Step(NamedTuple):
     results: list[Shapes]
     place: Tap
     scope: Scope
+    list_readers: Callable[[], list[JaxprEqn]] = list
 
     @property
     def name(self) -> str:
@@ -60,10 +75,30 @@ class Step(NamedTuple):
         return get_primitive_name(self.equation)
 
     @property
+    def parts(self) -> int:
+        """That of its scope."""
+        return self.scope.parts
+
+    @property
+    def site(self) -> Step:
+        """The equation that runs on the whole batch if this one has to."""
+        return self.scope.owner or self
+
+    @property
     def is_paired(self) -> bool:
-        """Whether its shapes for a part are known."""
+        """Whether the trace of a part has it too."""
         has_partner = self.partner is not None and self.partner.position is not None
         return has_partner and self.scope.has_shapes
+
+    @property
+    def has_shapes(self) -> bool:
+        """Whether the shapes of its results for a part are known."""
+        return all(x.part is not None for x in self.results)
+
+    @property
+    def has_stand_in(self) -> bool:
+        """Whether a part is too small for it."""
+        return self.partner is not None and is_stand_in(self.partner.equation)
 
     @property
     def has_examples(self) -> bool:
@@ -76,11 +111,30 @@ class Step(NamedTuple):
         return any(shapes.grows for shapes in self.results)
 
     @property
+    def is_layer(self) -> bool:
+        """Whether it multiplies its other operands with weights, perhaps in a body or a kernel."""
+        if not any(x.is_weight for x in self.edges):
+            return False
+        bodies = [x for body in list_nested_jaxprs(self.equation) for x in walk_equations(body)]
+        return any(
+            get_primitive_name(x).startswith(LAYERS) or not is_known(x)
+            for x in (self.equation, *bodies)
+        )
+
+    @property
     def scans_examples(self) -> bool:
         """Whether it is a scan that is longer for more examples."""
+        return self._differs_in("length")
+
+    @property
+    def groups_by_examples(self) -> bool:
+        """Whether it is a convolution with a kernel for each example, as `jax.vmap` makes it."""
+        return self._differs_in("feature_group_count")
+
+    def _differs_in(self, name: str) -> bool:
         if self.partner is None or not self.is_paired:
             return False
-        return self.partner.equation.params["length"] != self.equation.params["length"]
+        return self.partner.equation.params.get(name) != self.equation.params.get(name)
 
 
 def is_transparent(equation: JaxprEqn) -> bool:
@@ -99,26 +153,32 @@ def sums_one_term(step: Step) -> bool:
     return math.prod(operand) == math.prod(result)
 
 
-def ranks_examples(step: Step) -> bool:
-    """Whether an operation ranks the examples. Sorting by integers, as by experts, may only reorder them."""
-    if step.name not in ("top_k", "sort", "argmax", "argmin"):
-        return False
-    edge = step.edges[0]
-    is_known = edge.shapes.part is not None and len(edge.shapes.part) == len(edge.shapes.whole)
-    is_real = jnp.issubdtype(edge.dtype, jnp.floating)
-    return is_known and is_real and not is_row_wise(step.equation, 0, edge.shapes, step.results[0])
+def is_numpy_call(equation: JaxprEqn) -> bool:
+    """Whether an equation calls a function of `jax.numpy` or `jax.random`."""
+    file = str(list_nested_jaxprs(equation)[0].debug_info.func_filename)
+    return file.startswith(tuple(f"{JAX_FOLDER}_src{os.sep}{x}" for x in ("numpy", "random")))
 
 
 def numbers_examples(step: Step) -> bool:
-    """Whether an operation on constants gives each example another value."""
+    """Whether an operation on arrays without examples gives each example another value."""
     if step.name == "iota":
-        return step.equation.params["dimension"] in step.results[0].example_axes
-    if step.name in COPIES:
+        return step.equation.params["dimension"] in step.results[0].list_example_axes(step.parts)
+    if not step.edges:
         return False
     with_rows = [(i, x) for i, x in enumerate(step.edges) if x.shapes.grows]
-    return not with_rows or not all(
-        is_row_wise(step.equation, i, x.shapes, step.results[0]) for i, x in with_rows
-    )
+    operand, result = step.edges[0].shapes, step.results[0]
+    if step.name == "tile":
+        return any(operand.whole[i] > 1 for i in result.list_example_axes(step.parts))
+    if step.name == "reshape":
+        before, after = (math.prod(x.list_leading(step.parts)) for x in (operand, result))
+        return before != after
+    if step.name in COPIES:
+        return not with_rows and step.name == "slice"
+    for position, edge in with_rows:
+        moved = list_moved_axes(step.equation, position)
+        if moved is None or set(moved) & set(edge.shapes.list_example_axes(step.parts)):
+            return True
+    return not with_rows
 
 
 def find_accumulation(scan: JaxprEqn, index: int) -> Kind | None:

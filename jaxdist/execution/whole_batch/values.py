@@ -2,11 +2,12 @@
 
 import enum
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
 import jax.numpy as jnp
 
+from jaxdist.execution.whole_batch.layouts import Layout
 from jaxdist.jaxprs import JaxprEqn, get_array_type
 from jaxdist.jaxprs.table import MOVES, PLACEMENTS, get_primitive_name
 
@@ -19,7 +20,9 @@ class Kind(enum.Enum):
     SUM = enum.auto()  # It is a multiple of the mean over the parts.
     MAX = enum.auto()
     MIN = enum.auto()
-    WHOLE = enum.auto()  # It is another function of sums and extremes, which needs their totals.
+    WHOLE = (
+        enum.auto()
+    )  # It is another function of sums, of extremes or of all rows, which needs their totals.
 
 
 REDUCED = (Kind.SUM, Kind.MAX, Kind.MIN)
@@ -58,7 +61,15 @@ class Value(NamedTuple):
       is_affine: whether it is affine in the totals that have such a derivative.
       events: a bit for each total, feedback and doubt on which it depends directly.
       reductions: a bit for each reduction over the examples from which it is computed without examples.
-      rounding: the resolution of the coarsest dtype that it has had since it was summed.
+      layout: where the parts have their rows; None if any layout fits.
+      rearranged_by: the doubts that have changed the order of its rows, unless that is undone.
+      row_columns: the positions along its last axis that number the examples from 0.
+      leaves: if it reads no weights, a bit for each array of the batch from which it is computed.
+      is_keyed: whether it depends on a random key that differs between the parts.
+      is_gathered: whether it is computed from all rows of the batch.
+      is_last: whether no layer follows, so that it never goes back into the parts.
+      origin: see `normalization.py`.
+      is_squared: likewise.
     """
 
     kind: Kind = Kind.SHARED
@@ -73,7 +84,20 @@ class Value(NamedTuple):
     is_affine: bool = True
     events: int = 0
     reductions: int = 0
-    rounding: float = 0.0
+    layout: Layout | None = None
+    rearranged_by: int = 0
+    row_columns: tuple[int, ...] = ()
+    leaves: int = 0
+    is_keyed: bool = False
+    is_gathered: bool = False
+    is_last: bool = False
+    origin: Hashable = None
+    is_squared: bool = False
+
+    @property
+    def has_model_rows(self) -> bool:
+        """Whether only the parts can compute it, because it has examples and depends on weights."""
+        return self.kind is Kind.EXAMPLES and self.reads_weights
 
     def has_ratio(self, ratio: float) -> bool:
         """Whether it is this multiple of the mean over the parts, up to the rounding of its constants."""
@@ -84,10 +108,13 @@ class Value(NamedTuple):
 
 def combine(kind: Kind, operands: Sequence[Value], *, ratio: float | None = None) -> Value:
     """A value of this kind that depends on all operands."""
-    events = reductions = 0
+    events = reductions = rearranged_by = leaves = 0
     for operand in operands:
         events |= operand.events
         reductions |= operand.reductions
+        rearranged_by |= operand.rearranged_by
+        leaves |= operand.leaves
+    has_rows = kind is Kind.EXAMPLES
     with_rows = [x.is_position for x in operands if x.kind is Kind.EXAMPLES]
     return Value(
         kind=kind,
@@ -95,13 +122,17 @@ def combine(kind: Kind, operands: Sequence[Value], *, ratio: float | None = None
         degree=_find_largest_degree(operands),
         is_constant=all(x.is_constant for x in operands),
         may_number=kind is Kind.SHARED and any(x.may_number for x in operands),
-        is_position=kind is Kind.EXAMPLES and any(with_rows) and all(with_rows),
+        is_position=has_rows and any(with_rows) and all(with_rows),
         reads_weights=any(x.reads_weights for x in operands),
         is_trained=any(x.is_trained for x in operands),
         is_affine=kind is not Kind.WHOLE or all(x.is_affine for x in operands),
         events=events,
-        reductions=0 if kind is Kind.EXAMPLES else reductions,
-        rounding=max((x.rounding for x in operands if kind in REDUCED), default=0.0),
+        reductions=0 if has_rows else reductions,
+        rearranged_by=rearranged_by if has_rows else 0,
+        leaves=leaves,
+        is_keyed=any(x.is_keyed for x in operands),
+        is_gathered=kind is Kind.WHOLE and any(x.is_gathered for x in operands),
+        is_last=kind is Kind.WHOLE and any(x.is_last for x in operands),
     )
 
 

@@ -3,9 +3,7 @@
 import dataclasses
 from collections.abc import Collection, Sequence
 
-from jaxdist.execution.detectors import Finding
-from jaxdist.execution.master_weights import has_half_weights
-from jaxdist.execution.trainer import measure_split
+from jaxdist.execution.trainer import describe_microbatch_effect
 from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator
 from jaxdist.run.checks.task import Checked
@@ -200,8 +198,8 @@ def trace_as_recorded(
         return step_fingerprint.trace_step(experiment, checked._replace(trainer=trainer))
 
 
-def measure_accumulation(fields: Sequence[Difference], checked: Checked) -> Finding | None:
-    """Finds out why a changed `accumulate` affects the result; None if it does not, or has not changed.
+def explain_accumulation(fields: Sequence[Difference], checked: Checked) -> str:
+    """Finds out why a changed `accumulate` affects the result; empty if it does not, or has not changed.
 
     All processes call this, and only the first has the fields.
     """
@@ -209,25 +207,14 @@ def measure_accumulation(fields: Sequence[Difference], checked: Checked) -> Find
     has_changed = any(field.name == ACCUMULATE for field in fields)
     # A private loss sees one example at a time.
     if not coordinator.broadcast_json("accumulate", has_changed) or trainer.spec.loss.is_private:
-        return None
-
+        return ""
     state = trainer.init(checked.initial, share_frozen=True)
-    trainer.check(state, checked.batch)
-    findings = measure_split(trainer, state, trainer.put_batch(checked.batch), is_compared=True)
-    effects = [finding for finding in findings if finding.microbatch_effect]
-    return next(iter(effects), None)
+    return describe_microbatch_effect(trainer, state, checked.batch)
 
 
-def classify_master_weights(field: Difference, checked: Checked) -> Difference:
-    """Makes a changed `master_weights` a change of the result, if trained weights arrive in 16 bits."""
-    if field.name == "execution.master_weights" and has_half_weights(checked.params):
-        return field._replace(kind=Kind.RESULT)
-    return field
-
-
-def classify_accumulation(field: Difference, finding: Finding | None) -> Difference:
+def classify_accumulation(field: Difference, effect: str) -> Difference:
     """Makes another number of microbatches a change of the result, if it is one for this loss."""
-    if field.name != ACCUMULATE or finding is None:
+    if field.name != ACCUMULATE or not effect:
         return field
-    description = f"{field.description}, and {finding.microbatch_effect}"
+    description = f"{field.description}, and {effect}"
     return field._replace(kind=Kind.RESULT, description=description)

@@ -144,11 +144,11 @@ def compare_with_run(
             )
     parts = changed_computation.compare_fingerprints(old, as_recorded, config) if old else []
     variants = read_variants(config, start.stored, settings, parts)
-    finding = changed_computation.measure_accumulation(settings.differences, checked)
+    effect = changed_computation.explain_accumulation(settings.differences, checked)
 
     causes = Causes(config, settings, variants, new=as_recorded)
     differences = [
-        changed_computation.classify_accumulation(x, finding) for x in settings.differences
+        changed_computation.classify_accumulation(x, effect) for x in settings.differences
     ]
     differences = [changed_computation.classify_master_weights(x, checked) for x in differences]
     with barriers.share_refusal("differences"):

@@ -16,7 +16,7 @@ from jaxdist.execution import frozen
 from jaxdist.execution.loss import worker_traces
 from jaxdist.execution.sent_bytes import Sent, sent_bytes
 from jaxdist.execution.sharding.sharded_init import existing_arrays
-from jaxdist.execution.trainer import Trainer, warn_of_split
+from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import warn_in_first_process
@@ -31,7 +31,6 @@ from jaxdist.run.experiment import get_best_metric, trainer_of
 from jaxdist.run.export.stablehlo_export import renew_programs, write_programs
 from jaxdist.run.identity import handshake, messages
 from jaxdist.run.identity.batch_digests import BatchDigests
-from jaxdist.run.identity.changed_computation import ACCUMULATE, OTHER_METRICS
 from jaxdist.run.identity.changed_source import (
     SOURCE_CHECKPOINT,
     compare_source,
@@ -230,8 +229,6 @@ def prepare(
 
     # Warnings precede all writing, because a filter may turn them into errors.
     warn_of_settings(run)
-    if compiled is None or compiled.is_first:
-        _warn_of_split(run, checked, comparison, has_begun=not is_new)
     _warn_of_changes(run, comparison)
 
     # Write the folder. Every check that may reject the run has to come before this.
@@ -266,19 +263,6 @@ def prepare(
             model_checksum=evaluator.checksum_readout(run.state, has_all_steps=True)
         )
     return run
-
-
-def _warn_of_split(
-    run: PreparedRun, checked: Checked, comparison: Comparison, *, has_begun: bool
-) -> None:
-    """Measures whether splitting the batch changes the loss, unless an earlier start has measured that."""
-    has_changed = any(
-        x.changes_result or x.name in (OTHER_METRICS.name, ACCUMULATE)
-        for x in comparison.differences
-    )
-    has_changed = coordinator.broadcast_json("changed", has_changed)
-    if not run.is_complete and (has_changed or not has_begun):
-        warn_of_split(run.trainer, run.state, run.trainer.put_batch(checked.batch))
 
 
 def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
