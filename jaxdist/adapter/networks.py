@@ -111,11 +111,6 @@ def get_weight_dtype(params: Params) -> jnp.dtype:
     return weights[0].dtype
 
 
-def takes_train(model: object) -> bool:
-    """Whether this is a Linen module with the argument `train`."""
-    return _is_like_linen(model) and "train" in _list_arguments(model)
-
-
 def _is_like_linen(model: object) -> bool:
     holds_arrays = is_module(model) or is_instance(model, "equinox", "Module")
     return hasattr(model, "init") and hasattr(model, "apply") and not holds_arrays

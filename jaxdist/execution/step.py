@@ -186,6 +186,10 @@ def prepare_loss(
     """The three arguments of this worker's loss for a `step_key`, and the result of `legacy_keys.masks`."""
     loss_key = jax.random.fold_in(key, worker.global_index())
     weights, inputs = _loss_arguments(spec, state, batch)
+    if (
+        spec.traced.has_ragged_dot and not spec.alone
+    ):  # JAX can only map it over all operands at once.
+        weights = jax.tree.map(lambda x: jax.lax.select(worker.index() >= 0, x, x), weights)
     inputs, key_masks = _fold_worker_into_keys(spec, weights, inputs)
     inputs = inputs._replace(loss_scale=loss_scaling.read_scale(state, spec.initial_scale))
     return weights, inputs, loss_key, key_masks
@@ -213,7 +217,7 @@ def _shares_gradient(spec: StepSpec) -> bool:
     if spec.execution.reproducible:
         # That gradient sums the examples in an order that depends on the layout.
         return False
-    if spec.alone or spec.loss.is_private:
+    if spec.alone or spec.loss.is_private or spec.traced.has_ragged_dot:
         return False
     return isinstance(spec.algorithm.update, MeanUpdate)
 

@@ -9,6 +9,7 @@ from flax import linen as nn
 from flax import nnx
 
 import jaxdist as jd
+from jaxdist.execution.execute import build_trainer
 
 X = np.random.default_rng(0).normal(size=(8, 4)).astype(np.float32)
 SGD = jd.all_reduce(optax.sgd(1.0))
@@ -50,6 +51,15 @@ def test_a_fixed_random_projection_trains_as_in_plain_jax(options):
     trainer = jd.execute(SGD, loss_fn, **options)
     state, _ = trainer.step(trainer.init(w), X)
     np.testing.assert_allclose(trainer.readout(state), -jax.grad(loss_fn)(w, X), atol=1e-6)
+
+
+def test_numbers_from_the_step_alone_are_rejected_under_privacy():
+    def loss_fn(w, x, step):
+        return drop(w * x, jax.random.fold_in(jax.random.key(0), step)).mean()
+
+    trainer = build_trainer(SGD, loss_fn, workers=1, execution=jd.Execution(), clipping=(1.0, 8))
+    with pytest.raises(jd.Refused, match="the same for all records"):
+        trainer.check(trainer.abstract_state(1.0), X[None])
 
 
 class Features(nnx.Module):

@@ -459,7 +459,9 @@ def test_batch_normalization_of_a_single_example_is_rejected():
     trainer = jd.execute(
         ALL_REDUCE, lambda model, x: model.norm(model.first(x)).mean(), accumulate=16
     )
-    with pytest.raises(jd.Refused, match="16 parts of a single example"):
+    with pytest.raises(
+        jd.Refused, match=r"test_split_batches.py:\d+ .* 16 parts of a single example"
+    ):
         trainer.check(trainer.abstract_state(Encoder()), FEATURES)
 
 

@@ -281,6 +281,12 @@ def test_chunks_that_pad_two_parts_to_the_size_of_one_are_exact():
 
 
 @pytest.mark.medium
+def test_experts_are_exact_for_workers_that_share_a_device():
+    mesh = jd.make_mesh((2,), ("worker",), devices=jax.devices()[:2])
+    assert_exact(in_ragged_groups, workers=4, mesh=mesh)
+
+
+@pytest.mark.medium
 def test_a_group_that_fills_a_part_is_not_cut():
     assert_exact(grouped, **BOTH)
 

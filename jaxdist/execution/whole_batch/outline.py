@@ -83,7 +83,7 @@ class Outline(NamedTuple):
       of_loss: those on which the loss itself depends.
       of_others: those on which the results depend that each part keeps for itself.
       failures: for each result that the parts cannot compute, the operation that is to blame.
-      normalizes_one_term: whether a batch statistic is that of a single number in each part.
+      single_statistics: the batch statistics that are those of a single number in each part.
       choices: those of its analysis.
       order_reader: the operation at which that has stopped; see `Traces.has_order`.
     """
@@ -98,7 +98,7 @@ class Outline(NamedTuple):
     of_loss: int
     of_others: int
     failures: dict[int, Doubt]
-    normalizes_one_term: bool
+    single_statistics: list[Feedback]
     choices: Choices
     order_reader: Doubt | None = None
 
@@ -200,6 +200,7 @@ def _analyze(traces: Traces, choices: Choices) -> tuple[Outline, int]:
             from_totals[i] = value
 
     axes = [x.shapes.list_example_axes(traces.parts) for x in edges]
+    statistics = events.select(Feedback, events.statistics).values()
     outline = Outline(
         results=traces.results,
         from_totals=from_totals,
@@ -211,7 +212,9 @@ def _analyze(traces: Traces, choices: Choices) -> tuple[Outline, int]:
         of_loss=of_loss,
         of_others=of_others,
         failures=failures,
-        normalizes_one_term=bool(analysis.operations.single_terms & of_statistics),
+        single_statistics=[
+            x for x in statistics if x.source.reductions & analysis.operations.single_terms
+        ],
         choices=choices,
     )
     return outline, reached
@@ -242,7 +245,7 @@ def _finish_result(
         return value, False
     if edge.shapes.grows:
         layout = value.layout or PLAIN
-        if is_declared or layout == PLAIN or not layout.is_known:
+        if is_declared or layout == PLAIN or not (layout.is_known and traces.has_order):
             return value, True
         return exchanges.gather(edge, step), False
     if (

@@ -95,7 +95,7 @@ def _make_plan(part: Part, split: Split) -> Planned:
     traces = part.describe(whole, split.parts)._replace(shares_state=split.workers > 1)
     outline = _outline(part, split, traces)
     if outline.solved and split.workers > 1 and part.spec.algorithm.active is not None:
-        refusals.reject_absent_workers(part, split, outline.solved[0])
+        refusals.reject_absent_workers(part, outline.solved[0])
         if split.microbatches > 1:
             return _make_plan(part, Split(split.microbatches))
         outline = _outline(part, split, traces, Keep.ALL)

@@ -46,11 +46,12 @@ def check_outline(part: Part, split: Split, outline: Outline) -> None:
     spec = part.spec
     name = part.trace.name
     parts = describe_split(spec, split)
-    if outline.normalizes_one_term:
+    if outline.single_statistics:
         refuse_unless_allowed(
-            SPLIT_BATCH,
-            f"{name} normalizes each feature over the examples, but {parts} of a single example, whose "
-            "normalized features are zero; use larger parts, or a layer or group norm",
+            MIXING,
+            f"{name} normalizes each feature over the examples"
+            f"{describe_source(outline.single_statistics[0].equation)}, but {parts} of a single example, "
+            "whose normalized features are zero; use larger parts, or a layer or group norm",
             spec.execution.allow,
         )
     if not outline.failures or outline.choices.keep:
@@ -104,7 +105,7 @@ def make_lengths_error(part: Part) -> Refused:
     return Refused(describe_lengths(part.inputs.batch, part.axes))
 
 
-def reject_absent_workers(part: Part, split: Split, doubt: Doubt) -> None:
+def reject_absent_workers(part: Part, doubt: Doubt) -> None:
     """Rejects a loss that needs the rows of all workers, some of which may drop out."""
     refuse_unless_allowed(
         MIXING,
@@ -117,7 +118,7 @@ def reject_absent_workers(part: Part, split: Split, doubt: Doubt) -> None:
 def reject_own_batches(part: Part, split: Split, doubt: Doubt) -> None:
     """Rejects a loss that may be meant for the batch of a worker, or for that of all."""
     if part.spec.algorithm.active is not None:
-        reject_absent_workers(part, split, doubt)
+        reject_absent_workers(part, doubt)
     refuse_unless_allowed(
         MIXING,
         f"{part.trace.name} combines different examples{describe_source(doubt.equation)}, and with "
