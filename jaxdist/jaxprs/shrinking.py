@@ -12,12 +12,12 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from jaxdist.jaxprs import Atom, Jaxpr, JaxprEqn, Literal, Var, get_array_type
-from jaxdist.jaxprs.bodies import can_replace_bodies
+from jaxdist.jaxprs import Atom, Jaxpr, JaxprEqn, Literal, Var, get_array_type, jaxpr_as_fun
 from jaxdist.jaxprs.editing import list_shapes, replace_fields, run_with_operands, trace_equation
 from jaxdist.jaxprs.pairing import STAND_IN, name_operation
-from jaxdist.jaxprs.table import KERNELS, get_primitive_name, is_known
-from jaxdist.jaxprs.traversal import is_jaxpr, list_nested_jaxprs
+from jaxdist.jaxprs.questions import JAX_FOLDER
+from jaxdist.jaxprs.table import HOST_CALLS, KERNELS, get_primitive_name, is_known
+from jaxdist.jaxprs.traversal import is_jaxpr, list_bodies
 
 
 class CannotShrink(Exception):
@@ -88,14 +88,15 @@ def _shrink_equation(
 ) -> JaxprEqn:
     """`shrunk` has the new variables, and still the parameters of `equation`."""
     atoms = [[*x.invars, *x.outvars] for x in (equation, shrunk)]
-    has_bodies = bool(list_nested_jaxprs(equation))
-    is_kernel = get_primitive_name(equation).startswith(KERNELS) or not is_known(equation)
-    if is_kernel or (has_bodies and not can_replace_bodies(equation)):
+    name = get_primitive_name(equation)
+    if equation.primitive.name == "custom_jvp_call" and _is_of_jax(equation):
+        return _shrink_derivative(program, equation, double, shrunk, divisor)
+    if name.startswith((*KERNELS, "custom_")) or name in HOST_CALLS or not is_known(equation):
         is_same = list_shapes(atoms[0]) == list_shapes(atoms[1])
         return shrunk if is_same else _repeat_rows(program, equation, shrunk)
 
     params = {k: _shrink_param(x, double.params[k], divisor) for k, x in equation.params.items()}
-    if not has_bodies:
+    if not list_bodies(equation, equation.invars):
         try:
             with equation.ctx.manager:
                 avals, _ = equation.primitive.abstract_eval(
@@ -108,6 +109,46 @@ def _shrink_equation(
         ]:
             raise CannotShrink
     return shrunk.replace(params=params)
+
+
+def _is_of_jax(equation: JaxprEqn) -> bool:
+    return str(equation.params["call_jaxpr"].debug_info.func_filename).startswith(JAX_FOLDER)
+
+
+def _shrink_derivative(
+    program: Jaxpr, equation: JaxprEqn, double: JaxprEqn, shrunk: JaxprEqn, divisor: int
+) -> JaxprEqn:
+    """JAX's own rules, such as that of `logsumexp`, have the same equations for any size."""
+    body = shrink_program(equation.params["call_jaxpr"], double.params["call_jaxpr"], divisor)
+    real = [
+        i
+        for i, x in enumerate(list_shapes(equation.invars))
+        if jnp.issubdtype(x.dtype, jnp.inexact)
+    ]
+
+    def trace_rule(call: JaxprEqn) -> Jaxpr:
+        def differentiate(primals: list[Any], tangents: dict[int, Any]) -> Any:
+            def run(moved: dict[int, Any]) -> list[Any]:
+                return run_with_operands(
+                    program, call, [moved.get(i, x) for i, x in enumerate(primals)]
+                )
+
+            return jax.jvp(run, [{i: primals[i] for i in real}], [tangents])
+
+        shapes = list_shapes(call.invars)
+        return jax.make_jaxpr(differentiate)(shapes, {i: shapes[i] for i in real})
+
+    def apply_rule(primals: Sequence[Any], tangents: Sequence[Any]) -> tuple[list[Any], list[Any]]:
+        with equation.ctx.manager:
+            rule = shrink_program(trace_rule(equation), trace_rule(double), divisor)
+        results = jaxpr_as_fun(rule)(*primals, *(tangents[i] for i in real))
+        return results[: len(equation.outvars)], results[len(equation.outvars) :]
+
+    function = jax.custom_jvp(lambda *operands: jaxpr_as_fun(body)(*operands))
+    function.defjvp(apply_rule)
+    with equation.ctx.manager:
+        params = trace_equation(function, *list_shapes(shrunk.invars)).params
+    return shrunk.replace(params={**params, "call_jaxpr": body})
 
 
 def _shrink_param(value: Any, double: Any, divisor: int) -> Any:

@@ -43,6 +43,7 @@ from stand_ins.split_losses import (
 
 import jaxdist as jd
 from jaxdist.jaxprs.jaxpr_flops import flops
+from jaxdist.jaxprs.traversal import walk_equations
 
 pytestmark = pytest.mark.usefixtures("standard_promotion")
 ALL_REDUCE = jd.all_reduce(optax.sgd(0.1))
@@ -134,6 +135,27 @@ def test_a_contrastive_loss_is_exact_in_16_bits(dtype):
     assert_close(
         (gradient, 1e4 * metrics["loss"]), (expected, loss), 4 * float(jnp.finfo(dtype).eps)
     )
+
+
+@pytest.mark.medium
+def test_a_model_sees_only_a_part_of_a_group_and_keeps_its_custom_derivatives():
+    double_slope = jax.custom_vjp(jnp.sin)
+    double_slope.defvjp(lambda x: (jnp.sin(x), x), lambda x, slope: (2 * slope * jnp.cos(x),))
+
+    def loss_fn(params, batch):
+        loss, aux = grpo(params, batch)
+        states = jax.nn.relu(0 * embed(params, batch) + params["head"] - PARAMS["head"])
+        return (
+            loss
+            + (double_slope(encode(params, batch)).sum(1) * aux["gains"]).mean()
+            + states.mean()
+        )
+
+    assert_exact(loss_fn, accumulate=8)
+    part = find_plan(grpo, accumulate=8).programs._part.program
+    assert {
+        x.aval.shape[0] for y in walk_equations(part) for x in y.outvars if x.aval.ndim == 3
+    } == {2}
 
 
 @pytest.mark.medium

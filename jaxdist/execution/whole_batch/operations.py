@@ -275,6 +275,10 @@ class Operations:
         """A result that has rows."""
         layout = passage.get_layout(index)
         has_known_rows = step.results[index].grows and (layout or PLAIN).is_known
+        will_be_fed = passage.mixing is Mixing.CERTAIN and not self._choices.keep
+        if will_be_fed and step.results[index].find_axis(step.parts) is not None:
+            return terms._replace(rearranged_by=0)
+
         rearranged_by = terms.rearranged_by
         if has_known_rows:  # A number that a kernel has returned rearranges nothing.
             growing = [x.value for x in step.edges if x.shapes.grows]
