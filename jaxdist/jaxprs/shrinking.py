@@ -96,7 +96,9 @@ def _shrink_equation(
         return shrunk if is_same else _repeat_rows(program, equation, shrunk)
 
     params = {k: _shrink_param(x, double.params[k], divisor) for k, x in equation.params.items()}
-    if not list_bodies(equation, equation.invars):
+    axes = jax.tree.leaves([params.get("axes"), params.get("axis_name")])
+    names_axis = any(isinstance(x, str) for x in axes)  # It has types only inside its `shard_map`.
+    if not (names_axis or list_bodies(equation, equation.invars)):
         try:
             with equation.ctx.manager:
                 avals, _ = equation.primitive.abstract_eval(

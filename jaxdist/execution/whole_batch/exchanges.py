@@ -104,7 +104,10 @@ class Exchanges:
         else:
             layout = _flatten(value.layout or PLAIN, edge, step)
             bits = self._add_total(Total(value, edge.whole, edge.part, False, layout=layout))
-        return gathered._replace(reads_weights=True, is_trained=value.is_trained, events=bits)
+        is_trained = value.is_trained
+        return gathered._replace(
+            reads_weights=True, is_trained=is_trained, is_affine=not is_trained, events=bits
+        )
 
     def feed(
         self, edge: Edge, step: Step, layout: Layout | None = None, *, is_start: bool = False

@@ -90,7 +90,8 @@ class Operations:
 
         value = combine(Kind.WHOLE, [*operands, Value(events=marks, is_gathered=True)])
         is_last = value.is_last or self._choices.whole.get(step.place, False)
-        value = value._replace(degree=0, is_affine=not value.is_trained, is_last=is_last)
+        is_affine = not (value.is_trained or value.events & exchanges.trained_totals)
+        value = value._replace(degree=0, is_affine=is_affine, is_last=is_last)
         return _limit_derivative([value] * len(step.results), step)
 
     def feed_gathered(self, step: Step) -> Step:
