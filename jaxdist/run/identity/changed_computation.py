@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Collection, Sequence
 
+from jaxdist.execution.master_weights import has_half_weights
 from jaxdist.execution.trainer import describe_microbatch_effect
 from jaxdist.jaxprs import digests
 from jaxdist.processes import coordinator
@@ -210,6 +211,13 @@ def explain_accumulation(fields: Sequence[Difference], checked: Checked) -> str:
         return ""
     state = trainer.init(checked.initial, share_frozen=True)
     return describe_microbatch_effect(trainer, state, checked.batch)
+
+
+def classify_master_weights(field: Difference, checked: Checked) -> Difference:
+    """Makes a changed `master_weights` a change of the result, if trained weights arrive in 16 bits."""
+    if field.name == "execution.master_weights" and has_half_weights(checked.params):
+        return field._replace(kind=Kind.RESULT)
+    return field
 
 
 def classify_accumulation(field: Difference, effect: str) -> Difference:

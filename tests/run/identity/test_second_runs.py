@@ -14,7 +14,6 @@ from support.second_runs import X, killed_at_first_save, make_experiment, make_t
 
 import jaxdist as jd
 from jaxdist.cli import main
-from jaxdist.execution.checks import trainer_checks
 from jaxdist.jaxprs import digests
 from jaxdist.run.record import run_folder
 from jaxdist.storage import run_files
@@ -319,32 +318,21 @@ def test_accumulation_is_no_change_of_a_loss_that_stays_exact(loss_fn):
 def test_accumulation_is_a_change_of_batch_statistics():
     def loss_fn(w, x):
         features = x + w[None]
-        return jnp.square((features - features.mean(0)[None]) @ w - 1).mean()
+        return jnp.square(jax.nn.standardize(features, 0) @ w - 1).mean()
 
     jd.train(with_parts(loss_fn, 1), "run")
     with pytest.raises(jd.Refused, match="the batch statistics"):
         jd.train(with_parts(loss_fn, 2), "run")
 
 
-def test_a_run_measures_its_split_only_with_new_code(monkeypatch):
-    def by_index(w, x, key):
-        return squared_error(w, x[jnp.arange(len(x))], key)
+def test_a_contrastive_run_continues_with_other_microbatches():
+    def contrastive(w, x):
+        return jax.nn.logsumexp((x + w[None]) @ x.T, 1).mean()
 
-    calls = []
-    probe = trainer_checks.probe_workers
-    monkeypatch.setattr(trainer_checks, "probe_workers", lambda *x: calls.append(1) or probe(*x))
-    jd.train(with_parts(by_index, 2, steps=2), "run")
-    jd.train(with_parts(by_index, 2, steps=4), "run")
-    assert len(calls) == 1
-
-    jd.train(with_parts(by_index, 1, steps=6), "run")
-    assert len(calls) == 2
-
-    contrastive = with_parts(
-        lambda w, x: jax.nn.logsumexp((x + w[None]) @ x.T, 1).mean(), 1, steps=8
-    )
-    with pytest.raises(jd.Refused, match="write workers=1, spread_examples=True"):
-        jd.train(contrastive, "run", resume="force")
+    jd.train(with_parts(contrastive, 2, steps=2), "run")
+    resumed = jd.train(with_parts(contrastive, 1, steps=4), "run")
+    alone = jd.train(with_parts(contrastive, 1, steps=4), "alone")
+    np.testing.assert_allclose(resumed.params, alone.params, rtol=1e-5)
 
 
 def with_stream(examples=X, **options):
