@@ -6,7 +6,8 @@
 A logistic regression on scikit-learn's breast cancer data: 379 patients for training, 190 for testing. The
 model delta of a hospital is clipped, and noise is added to the mean. The second command prints the epsilon
 spent: 2.35 at delta = 0.001, if all patients of one hospital are removed. The sizes of the hospitals and the
-mean and deviation of the features are treated as public.
+mean and deviation of the features are treated as public. The noise comes from a secret, so no two runs give
+the same model. That epsilon covers one training, and each further one on the same data adds to it.
 
 The defaults were chosen from 16 settings on the same test patients, so the test AUC is optimistic, and
 epsilon does not cover that choice.
@@ -41,9 +42,7 @@ def experiment(
       steps: the number of steps
       seed: the seed of the initial model and of the batches
     """
-    noise = jd.privacy.gaussian_noise(
-        norm=norm, multiplier=noise_multiplier, clients=workers, seed=seed
-    )
+    noise = jd.privacy.gaussian_noise(norm=norm, multiplier=noise_multiplier, clients=workers)
     return jd.Experiment(
         algorithm=jd.federated(
             jd.privacy.clipped(optax.sgd(learning_rate), norm=norm),

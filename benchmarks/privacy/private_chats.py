@@ -94,7 +94,7 @@ def measure(
         for epsilon in (*epsilons, None):
             name = f"{epsilon:g}" if epsilon else "no privacy"
             run = root / f"run {name}"
-            privacy = ["--epsilon", epsilon] if epsilon else []
+            privacy = ["--epsilon", epsilon, "--ledger", "none"] if epsilon else []
             run_command("train", CONFIG, *options, *privacy, "--workdir", run)
             run_command("export", run, "--adapter", "--to", root / f"adapter {name}")
             *_, last = stream_metrics(run)

@@ -52,6 +52,7 @@ def train_model(
         label="ill",
         schema=str(root / "schema.json"),
         epsilon=epsilon,
+        ledger="none" if epsilon else None,
         clip_norm=clip_norm,
         learning_rate=learning_rate,
     )

@@ -47,7 +47,9 @@ def compare_traffic(model: jd.models.Llama, devices: Any, accumulate: int) -> tu
             sharding=jd.models.gpt_sharding(fsdp=len(devices)),
         ),
     )
-    private = dataclasses.replace(plain, privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1))
+    private = dataclasses.replace(
+        plain, privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1, ledger="none")
+    )
     mesh = jd.make_mesh((1, len(devices)), ("worker", "fsdp"), devices=devices)
     shapes = model_shapes(plain)
     baseline = jd.audit.inspect(trainer_of(plain, mesh=mesh).lower(shapes, stream.batch(0)))

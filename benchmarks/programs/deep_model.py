@@ -301,7 +301,9 @@ JOBS = {
 RUNS = {
     "run_plain": run_plain,
     "run": run,
-    "run_private": partial(run, privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1)),
+    "run_private": partial(
+        run, privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1, ledger="none")
+    ),
     "run_diloco": partial(run_local_steps, is_site=False),
     "run_site": partial(run_local_steps, is_site=True),
 }

@@ -37,7 +37,7 @@ def loss_fn(params, batch, key):
 stream = jd.data.Stream(records(work), [range(RECORDS)], batch_size=work.batch, seed=0)
 task = jd.tasks.Task(lambda key: model.init(key, stream.examples[0][:1]), loss_fn, stream)
 privacy, algorithm = (
-    jd.DPSGD(epsilon=1, delta=1e-5, clip_norm=CLIP_NORM),
+    jd.DPSGD(epsilon=1, delta=1e-5, clip_norm=CLIP_NORM, ledger="none"),
     jd.all_reduce(optax.sgd(LEARNING_RATE)),
 )
 trainer = trainer_of(

@@ -141,7 +141,7 @@ def make_experiment(
         workers=1,
         evaluate_every=len(train["label"]) // BATCH_SIZE,
         execution=jd.Execution(accumulate=MICROBATCHES),
-        privacy=jd.DPSGD(epsilon=epsilon, delta=DELTA, clip_norm=CLIP_NORM),
+        privacy=jd.DPSGD(epsilon=epsilon, delta=DELTA, clip_norm=CLIP_NORM, ledger="none"),
     )
 
 

@@ -13,6 +13,7 @@ from jaxdist.errors import Refused
 # The accountant is accurate within these bounds.
 EPSILONS = (0.01, 100.0)
 DELTAS = (1e-12, 0.1)
+NO_LEDGER = "none"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,10 +31,10 @@ class DPSGD:
       epsilon: what this training may spend. Smaller values are more private; 1 to 8 are common.
       delta: the delta of the guarantee. It has to be below one over the number of examples.
       clip_norm: the L2 norm to which the gradient of each example is clipped. None means `Task.clip_norm`,
-        which a table derives from its schema.
-      ledger: the file that counts what has been spent on these data, outside the run folder. Name the same
-        file in every training on the same data. With None, a site keeps one ledger for each shared folder
-        under `~/.local/state/jaxdist/ledgers`, and any other run counts only in its checkpoints.
+        which a table derives from its schema, and the last layer of an image model from its size.
+      ledger: the file that counts what has been spent on these data, outside the run folder. A training needs
+        it; name the same file in every training on the same data. With "none", a run without sites counts
+        only its own steps, in its checkpoints.
       total_epsilon: what all trainings in the ledger may spend together. None means the limit that the ledger
         has, which for a new ledger is `epsilon`.
 
@@ -47,7 +48,7 @@ class DPSGD:
       ...     task=jd.tasks.digits(4),
       ...     steps=200,
       ...     workers=4,
-      ...     privacy=jd.DPSGD(epsilon=3.0, delta=1e-5, clip_norm=1.0),
+      ...     privacy=jd.DPSGD(epsilon=3.0, delta=1e-5, clip_norm=1.0, ledger="digits.ledger"),
       ... )
     """
 
@@ -73,6 +74,11 @@ class DPSGD:
                 f"ledger={self.ledger!r}: expected a file on a disk of this site; write "
                 'ledger="patients.ledger"'
             )
+
+    @property
+    def has_ledger(self) -> bool:
+        """Whether a file counts all trainings."""
+        return self.ledger not in (None, NO_LEDGER)
 
     def _check_range(self, name: str, least: float, most: float, *, example: float) -> None:
         value = getattr(self, name)

@@ -17,6 +17,7 @@ from jaxdist.algorithms.optax_tools.skipped_steps import unless_skipped
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.outer_guards import check_not_chained, skipped_by_another
 from jaxdist.execution.gradient import where_active
+from jaxdist.execution.noise_secret import check_one_process
 from jaxdist.jaxprs.editing import remove_dead_code
 from jaxdist.type_aliases import Params
 from jaxdist.utils import keys
@@ -95,6 +96,7 @@ def as_optax(
     def init(params: Params) -> Any:
         check_real(params)
         state = algorithm.init(params)
+        check_one_process(state)
         if devices.is_typed() and any(map(devices.is_varying, jax.tree.leaves(params))):
             return _mark_shared(state)._replace(local=worker.vary(state.local))
         return state

@@ -16,7 +16,7 @@ from jaxdist.algorithms.features import compose, partition, statistics
 from jaxdist.algorithms.features.loss_scale import get_dtypes
 from jaxdist.communication import reduction
 from jaxdist.errors import Refused
-from jaxdist.execution import gradient_report, loss_scaling, master_weights
+from jaxdist.execution import gradient_report, loss_scaling, master_weights, noise_secret
 from jaxdist.execution.checks.shared_state import check_types
 from jaxdist.execution.gradient import where_active
 from jaxdist.execution.loss import after_update, counters, declared_metrics, legacy_keys
@@ -70,7 +70,7 @@ def initial_state(spec: StateSpec, params: Params) -> State:
         params = split(params, spec.untrained)
         masters = master_weights.make_masters(spec.execution, params)
         state = master_weights.note_dtypes(spec.algorithm.init(masters), params, masters)
-    state = loss_scaling.add_scale(state, spec.initial_scale)
+    state = loss_scaling.add_scale(noise_secret.blank_secret(state), spec.initial_scale)
     return State(state.step, state.shared, worker.vary(state.local))
 
 

@@ -25,6 +25,7 @@ from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
 from jaxdist.execution.loss_scaling import fit_scale
 from jaxdist.execution.model_reader import ModelReader
+from jaxdist.execution.noise_secret import fill_secret
 from jaxdist.execution.optimizer_transfer import (
     Unpacked,
     continue_training,
@@ -152,7 +153,7 @@ class Trainer:
         if is_function(model):
             model = sharded_init.build_or_trace_params(model, self.spec.untrained, self.spec.axes)
         with without_collections(), flattening_once():
-            state = self._init_from_scratch(model, share_frozen=share_frozen)
+            state = fill_secret(self._init_from_scratch(model, share_frozen=share_frozen))
         if opt_state is None and step is None:
             return state
 

@@ -20,7 +20,9 @@ def format_statement(status: Mapping[str, Any]) -> str:
     guarantee = f"epsilon {round_up(status['epsilon'])} at delta {status['delta']:g}"
     if ALL_SITES in status:
         guarantee += " for the records of this site"
-    if status["ledger_epsilon"] > status["epsilon"]:
+    if "ledger_epsilon" not in status:
+        guarantee += " for this training alone; no ledger counts others on these data"
+    elif status["ledger_epsilon"] > status["epsilon"]:
         total = round_up(status["ledger_epsilon"])
         if status.get("has_mixed_units"):
             guarantee += (

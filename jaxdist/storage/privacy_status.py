@@ -36,8 +36,10 @@ def read_statement(folder: Path) -> str:
 def describe(status: Mapping[str, Any]) -> str:
     """Says what this training has spent, and what its ledger has if that is something else."""
     run_budget = f"{round_up(status['epsilon'])} of {status['planned_epsilon']:g}"
-    ledger_budget = f"{round_up(status['ledger_epsilon'])} of {status['total_epsilon']:g}"
     message = f"epsilon spent: {run_budget} at delta {status['delta']:g}"
+    if "ledger_epsilon" not in status:
+        return f"{message}, by this training alone"
+    ledger_budget = f"{round_up(status['ledger_epsilon'])} of {status['total_epsilon']:g}"
     if ledger_budget != run_budget:
         message += f", and {ledger_budget} in all trainings of the ledger"
     return message

@@ -210,3 +210,34 @@ def test_a_large_update_with_one_nan_is_clipped_to_zero():
     params, gradient = jnp.zeros(8192), jnp.ones(8192).at[3].set(jnp.nan)
     updates, _ = jax.jit(OPTIMIZER.update)(gradient, OPTIMIZER.init(params), params)
     np.testing.assert_array_equal(updates, 0)
+
+
+def make_secret_algorithm():
+    noise = jd.privacy.gaussian_noise(norm=1.0, multiplier=1.0, clients=2)
+    return jd.federated(optax.sgd(0.0), optax.chain(noise, optax.sgd(1.0)), local_steps=1)
+
+
+def test_without_a_seed_each_training_of_one_trainer_has_other_noise(standard_promotion):
+    trainer = jd.execute(make_secret_algorithm(), lambda w, x: (w * x).sum(), workers=2)
+    batch = np.ones((2, 4), np.float32)
+    first, second = (
+        trainer.readout(trainer.step(trainer.init(jnp.zeros(4)), batch)[0]) for _ in range(2)
+    )
+    assert np.isfinite(first).all()
+    assert (first != second).all()
+
+    blank = trainer.programs.start((), jnp.zeros(4))
+    assert np.isnan(trainer.readout(trainer.step(blank, batch)[0])).all()
+
+
+@pytest.mark.medium
+def test_a_run_with_secret_noise_resumes(tmp_path, standard_promotion):
+    stream = jd.data.Stream(np.ones(4, np.float32), [[0, 1], [2, 3]], batch_size=1, seed=0)
+    task = jd.tasks.Task(lambda key: jnp.zeros(()), lambda w, x: (w * x).mean(), stream)
+    for steps in (1, 2):
+        experiment = jd.Experiment(
+            algorithm=make_secret_algorithm(), task=task, steps=steps, workers=2
+        )
+        outcome = jd.train(experiment, tmp_path, verbose=False)
+    assert outcome.step == 2
+    assert np.isfinite(outcome.model)

@@ -45,7 +45,9 @@ TASK = jd.tasks.Task(
 
 
 def privacy(**options):
-    return jd.DPSGD(**{"epsilon": 2.0, "delta": 1e-5, "clip_norm": NORM, **options})
+    return jd.DPSGD(
+        **{"epsilon": 2.0, "delta": 1e-5, "clip_norm": NORM, "ledger": "none", **options}
+    )
 
 
 def experiment(task=TASK, **options):

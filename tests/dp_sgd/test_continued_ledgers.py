@@ -21,8 +21,9 @@ pytestmark = [
 ]
 
 
-def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+def test_the_ledger_of_a_continued_site_keeps_the_undone_steps(tmp_path):
+    file = tmp_path / "site.ledger"
+    counted = partial(privacy, ledger=file)
 
     def train(name, settings, steps=8, resume="auto", **origin):
         joint = jd.Joint(tmp_path / f"{name}_shared", site=0, sites=1, **origin)
@@ -33,24 +34,23 @@ def test_the_default_ledger_follows_a_site_and_keeps_the_undone_steps(tmp_path, 
         )
         return json.loads((tmp_path / name / "privacy.json").read_text())
 
-    train("old", privacy())
+    train("old", counted())
     origin = {"continue_from": tmp_path / "old", "continue_at": 4}
     with pytest.raises(jd.Refused, match="turn it on again"):
         train("public", None, **origin)
     with pytest.raises(jd.Refused, match="lacks them: name that ledger"):
-        train("forgetful", privacy(ledger=tmp_path / "empty.ledger"), **origin)
+        train("forgetful", counted(ledger=tmp_path / "empty.ledger"), **origin)
     with pytest.raises(jd.Refused, match="budget of site 0 is spent"):
-        train("spent", privacy(), **origin)
+        train("spent", counted(), **origin)
     with pytest.raises(jd.Refused, match="includes the earlier training, which has spent 2"):
-        train("smaller", privacy(epsilon=1), **origin)
+        train("smaller", counted(epsilon=1), **origin)
 
-    status = train("new", privacy(epsilon=3, total_epsilon=3), **origin)
+    status = train("new", counted(epsilon=3, total_epsilon=3), **origin)
     assert status["steps"] == 8 + 4
     assert status["epsilon"] == pytest.approx(3, abs=0.05)
     shutil.rmtree(tmp_path / "old")
     with pytest.warns(jd.ResultWarning, match="epsilon was"):
-        train("new", privacy(epsilon=4, total_epsilon=4), steps=10, resume="force", **origin)
-    (file,) = (tmp_path / "state").rglob("*site-0.json")
+        train("new", counted(epsilon=4, total_epsilon=4), steps=10, resume="force", **origin)
     assert ledger.count_ledger_steps(ledger.read(file).entries).total() == 8 + 6
 
 

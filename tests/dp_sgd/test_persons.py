@@ -125,7 +125,7 @@ def test_identifiers_from_a_spreadsheet_are_one_person_or_are_rejected(tmp_path)
 
 
 def test_a_ledger_with_rows_gives_no_total_for_persons():
-    private = experiment(make_table(workers=2))
+    private = experiment(make_table(workers=2), privacy=privacy(ledger="a.ledger"))
     entry = Entry("other", 1, 1.0, 5.0, 2.0, 1)
     for name, has_total in [("0123", False), (planning.name_start(private), True)]:
         status = planning.compute_status(as_config(private), Ledger(9, 1e-5, {name: entry}), "mine")

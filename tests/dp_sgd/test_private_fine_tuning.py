@@ -89,6 +89,7 @@ def test_all_images_are_trained_on_and_a_damaged_one_has_no_substitute(tmp_path)
     digest = task.data_digest()
     assert sorted(intact["image"][:, 0, 0, 0] % 200) == list(range(12))
     assert list(task.evaluations) == ["train"]
+    assert task.clip_norm is None  # Only that of a last layer is known.
 
     (tmp_path / "dark" / "0.png").write_bytes(b"damaged")
     with pytest.warns(jd.ResultWarning, match="0.png is left out"):

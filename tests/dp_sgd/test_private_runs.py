@@ -55,7 +55,7 @@ def test_data_parallel_workers_add_the_noise_once_and_the_secret_is_in_no_file(
         spent(tmp_path)["mechanisms"][0]["noise_multiplier"] * NORM * 8**0.5 / 16, rel=0.02
     )
     status.run(tmp_path)
-    assert "epsilon spent: 2 of 2 at delta 1e-05" in lines
+    assert "epsilon spent: 2 of 2 at delta 1e-05, by this training alone" in lines
     assert "epsilon spent: 2 of 2 at delta 1e-05" in capsys.readouterr().out
     written = (
         b"".join(x.read_bytes() for x in tmp_path.rglob("*") if x.is_file()) + str(lines).encode()
@@ -258,3 +258,32 @@ def test_a_gradient_whose_norm_overflows_gets_a_warning(tmp_path):
             steps=1,
         )
     assert any("have gradients that are not finite" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("options", "is_site", "fix"),
+    [
+        ({"ledger": None}, False, 'if this is their only training, write ledger="none"$'),
+        ({"total_epsilon": 3}, False, "in every training on these data$"),
+        ({"ledger": None}, True, "has its ledger in .*ledgers$"),
+        ({}, True, "has its ledger in .*ledgers$"),
+    ],
+)
+def test_a_training_has_to_say_where_it_counts(options, is_site, fix, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    (tmp_path / "jaxdist" / "ledgers").mkdir(parents=True)
+    fields = {"privacy": privacy(**options)}
+    if is_site:
+        fields["joint"] = jd.Joint(tmp_path / "shared", site=0, sites=1)
+        fields["algorithm"] = jd.federated(optax.sgd(0.1), local_steps=2)
+    with pytest.raises(jd.Refused, match=f"only a ledger can count.*{fix}"):
+        jd.train(experiment(**fields), tmp_path / "run", verbose=False)
+
+
+@pytest.mark.medium
+def test_without_a_ledger_every_text_speaks_only_of_this_training(tmp_path):
+    lines = []
+    jd.train(experiment(), tmp_path, log=lines.append)
+    assert not {"ledger_epsilon", "total_epsilon"} & spent(tmp_path).keys()
+    assert any(line.endswith("by this training alone") for line in lines)
+    assert "for this training alone" in jd.load_model(tmp_path).privacy

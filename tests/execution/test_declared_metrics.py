@@ -89,7 +89,9 @@ def test_a_run_records_the_metrics_of_the_whole_batch(tmp_path, standard_promoti
         workers=2,
         writers=[],
         execution=jd.Execution(accumulate=2),
-        privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=10) if is_private else None,
+        privacy=jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=10, ledger="none")
+        if is_private
+        else None,
     )
     history = jd.train(experiment, tmp_path, verbose=False).history
     np.testing.assert_array_equal(history["tokens"], MASK.sum())

@@ -209,7 +209,7 @@ def test_the_command_rejects_what_it_does_not_model(tmp_path, capsys, standard_p
     config.write_text(
         "import optax, jaxdist as jd\n"
         "def experiment():\n"
-        "    privacy = jd.DPSGD(epsilon=3.0, delta=1e-5, clip_norm=1.0)\n"
+        "    privacy = jd.DPSGD(epsilon=3.0, delta=1e-5, clip_norm=1.0, ledger='none')\n"
         "    algorithm = jd.all_reduce(optax.sgd(0.1))\n"
         "    return jd.Experiment(algorithm=algorithm, task=jd.tasks.digits(), steps=2, privacy=privacy)\n"
     )

@@ -66,7 +66,7 @@ def test_a_private_training_has_no_scale_that_could_follow_its_data(standard_pro
     noise = jd.privacy.gaussian_noise(norm=1, multiplier=1.0, clients=1, seed=0)
     client = jd.privacy.clipped(optax.sgd(0.1), norm=1)
     assert has_scale(DILOCO)
-    assert not has_scale(DILOCO, jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1))
+    assert not has_scale(DILOCO, jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1, ledger="none"))
     assert not has_scale(jd.federated(client, optax.chain(noise, optax.sgd(1.0)), local_steps=3))
 
 
@@ -79,7 +79,10 @@ def test_a_private_training_rejects_float16(
         return (x.astype(jnp.float16) @ w.astype(jnp.float16)).astype(jnp.float32).mean()
 
     stream = jd.data.Stream(np.ones((8, 2), np.float32), [range(8)], batch_size=2, seed=0)
-    options = {"algorithm": DILOCO, "privacy": jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1)}
+    options = {
+        "algorithm": DILOCO,
+        "privacy": jd.DPSGD(epsilon=3, delta=1e-5, clip_norm=1, ledger="none"),
+    }
     if protects == "clients":
         client = jd.privacy.clipped(optax.sgd(0.1), norm=1)
         options = {"algorithm": jd.federated(client, local_steps=3)}

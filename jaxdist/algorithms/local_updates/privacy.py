@@ -9,12 +9,15 @@ The other algorithms reject these optimizers. If one of your own bounds what
 each client contributes, write `supports_privacy = True`, without an annotation, in the classes of its state.
 """
 
-from dataclasses import dataclass
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 import optax
 
 from jaxdist.algorithms.base import check_optimizer
@@ -41,10 +44,12 @@ class Bound:
       norm: the largest norm of a model delta.
       clients: the number of clients in the mean that the noise is calibrated for. None means there is no
         noise.
+      has_secret: whether the noise comes from a secret, and not from a seed.
     """
 
     norm: float
     clients: int | None = None
+    has_secret: bool = field(default=False, repr=False)
 
 
 class ClippedState(NamedTuple):
@@ -171,7 +176,7 @@ def shortened(moved: PyTree, norm: float) -> PyTree:
 
 
 def gaussian_noise(
-    *, norm: float, multiplier: float, clients: int, seed: int
+    *, norm: float, multiplier: float, clients: int, seed: int | None = None
 ) -> optax.GradientTransformation:
     """Adds Gaussian noise to the mean model delta, as the first part of the server optimizer.
 
@@ -183,8 +188,9 @@ def gaussian_noise(
       multiplier: the noise multiplier: the ratio of the deviation to the effect that one client can have.
       clients: the number of clients in the mean: `clients_per_round`, or the number of workers. They need
         equal weights: leave out `client_weights`.
-      seed: the seed of the noise. Anyone who knows it can remove the noise: for real data take it from
-        `secrets.randbits(32)`, and do not publish it.
+      seed: None draws a secret of 64 bits for each training, which only its state and its checkpoints hold.
+        A seed makes a simulation repeatable, and voids the guarantee: whoever knows or guesses it can remove
+        the noise.
 
     Returns:
       An optax optimizer: write `outer=optax.chain(jd.privacy.gaussian_noise(...), optax.sgd(1.0))`.
@@ -193,32 +199,61 @@ def gaussian_noise(
       Refused: a number is not positive, or the seed is out of range.
 
     Example:
-      >>> noise = gaussian_noise(norm=0.5, multiplier=2.0, clients=10, seed=0)
+      >>> noise = gaussian_noise(norm=0.5, multiplier=2.0, clients=10)
       >>> mean = jnp.zeros(10_000)
       >>> noisy, state = noise.update(mean, noise.init(mean))
-      >>> print(f"{noisy.std():.2f}")
-      0.10
+      >>> print(f"{noisy.std():.1f}")
+      0.1
     """
     _check_positive("norm", norm)
     _check_positive("multiplier", multiplier)
     clients = check_period("clients", clients)
-    seed = keys.check_seed(seed)
+    if seed is not None:
+        seed = keys.check_seed(seed)
 
     deviation = multiplier * norm / clients
-    key = jax.random.fold_in(keys.key(seed), NOISE)
+    key = jax.random.fold_in(keys.key(seed or 0), NOISE)
     noise = optax.add_noise(eta=deviation**2, gamma=0.0, key=key)
 
     def init(params: Params) -> Any:
         noise_state: Any = noise.init(params)
-        return NoiseState(noise_state.count, noise_state.rng_key, Bound(norm, clients))
+        state = NoiseState(noise_state.count, key, Bound(norm, clients, has_secret=seed is None))
+        return replace_secret(state, lambda _: wrap_secret(draw_secret()))
 
     def update(updates: PyTree, state: Any, params: Params | None = None) -> tuple[PyTree, Any]:
         before = optax.AddNoiseState(state.count, state.rng_key)
         after: Any
         noisy, after = noise.update(updates, before, params)
+        if seed is None:  # A state that has never got its secret must not pass for a private one.
+            is_blank = ~jax.random.key_data(state.rng_key).any()
+            noisy = jax.tree.map(lambda x: jnp.where(is_blank, jnp.nan, x), noisy)
         return noisy, NoiseState(after.count, after.rng_key, state.bound)
 
     return optax.GradientTransformation(init, update)
+
+
+def draw_secret() -> list[int]:
+    """The words of a new key."""
+    return [secrets.randbits(32), secrets.randbits(32)]
+
+
+def wrap_secret(words: list[int]) -> jax.Array:
+    """The key that has these words."""
+    return jax.random.wrap_key_data(np.array(words, np.uint32), impl=keys.IMPL)
+
+
+def replace_secret(state: PyTree, make_key: Callable[[jax.Array], jax.Array]) -> PyTree:
+    """Gives the noise that has no seed the key `make_key(old_key)`."""
+    if not any(bound.has_secret for bound in bounds(state)):
+        return state
+
+    def is_noise(node: Any) -> bool:
+        return isinstance(node, NoiseState)
+
+    def replace_key(node: Any) -> Any:
+        return replace(node, rng_key=make_key(node.rng_key)) if is_noise(node) else node
+
+    return jax.tree.map(replace_key, state, is_leaf=is_noise)
 
 
 def bounds(*states: PyTree) -> list[Bound]:

@@ -37,7 +37,10 @@ def get_clip_norm(experiment: Any) -> float:
     """The clipping norm of a private experiment, or else that of its task."""
     norm = experiment.privacy.clip_norm or experiment.task.clip_norm
     if norm is None:
-        raise Refused("this task has no default clipping norm; write jd.DPSGD(..., clip_norm=1)")
+        raise Refused(
+            "this task has no default clipping norm, and one that is too small makes the model ignore a "
+            "rare class; choose it on public data, and write for example clip_norm=1"
+        )
     return norm
 
 

@@ -96,7 +96,9 @@ def suggest_new_run(config: Config) -> str:
         fixes = f"start over with a new shared folder and {overwrite}, or choose two new folders"
     else:
         fixes = f"choose another folder, or replace that run with {overwrite}"
-    if experiment.privacy is not None and experiment.privacy.ledger:
+    if experiment.privacy is not None and not experiment.privacy.has_ledger:
+        fixes += "; the epsilons of both trainings add up, and no ledger counts them"
+    elif experiment.privacy is not None:
         fixes += "; the ledger counts both trainings, so total_epsilon has to cover both"
     return fixes
 

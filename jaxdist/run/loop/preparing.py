@@ -269,7 +269,9 @@ def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:
     """Warns if the run continues with another experiment than the one with which it began."""
     differences = comparison.differences
     remarks = [x.description for x in differences if x.kind is Kind.SOURCE]
-    if run.is_complete and any(x.name == "privacy.ledger" and x.old is None for x in differences):
+    privacy = run.experiment.privacy
+    had_no_ledger = any(x.name == "privacy.ledger" and x.old in (None, "none") for x in differences)
+    if run.is_complete and had_no_ledger and privacy is not None and privacy.has_ledger:
         remarks.append("this run has ended without that ledger, which does not count its epsilon")
     with result_warnings.report_to(lambda message: None):  # They concern only this start.
         for remark in remarks:

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Iterable
 from pathlib import Path
 
-from jaxdist.dp_sgd.settings import DPSGD
+from jaxdist.dp_sgd.settings import DPSGD, NO_LEDGER
 from jaxdist.errors import Refused
 from jaxdist.run.options.defaults import list_changed_flags
 from jaxdist.storage import privacy_statement
@@ -18,9 +18,10 @@ class Privacy:
       epsilon: protect each record by differential privacy, and spend this much
         (docs/sites/differential_privacy.md)
       delta: of that guarantee; it has to be below one over the number of records
-      clip_norm: the norm to which the gradient of each record is clipped (default: 1 for chats and image
-        folders, and what follows from the schema of a table; other tasks need it)
-      ledger: the file that counts what all trainings have spent on these records
+      clip_norm: the norm to which the gradient of each record is clipped (default: 1 for chats, and what
+        follows from the schema of a table or the last layer of an image model; other tasks need it)
+      ledger: the file that counts what all trainings have spent on these records, or none if this is their
+        only training; --epsilon needs it
       total_epsilon: what all trainings in the ledger may spend together (default: the ledger's limit)
     """
 
@@ -44,7 +45,7 @@ class Privacy:
             self._reject_unused()
             return None
 
-        if self.ledger is None:
+        if self.ledger in (None, NO_LEDGER):
             for folder in filter(None, pretrained):
                 _reject_private_export(folder)
         return DPSGD(

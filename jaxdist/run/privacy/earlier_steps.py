@@ -1,6 +1,5 @@
 """Finds the ledger of a run, and checks it against the run's checkpoint and the shared folder."""
 
-import hashlib
 import os
 import secrets
 from collections.abc import Mapping
@@ -9,34 +8,24 @@ from typing import Any
 
 from jaxdist.dp_sgd.budget import Budget
 from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps, merge_entries
-from jaxdist.dp_sgd.settings import DPSGD
+from jaxdist.dp_sgd.settings import DPSGD, NO_LEDGER
 from jaxdist.errors import Refused
 from jaxdist.run.loop.preparing import PreparedRun
 from jaxdist.run.sites import protocol_setup
-from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites.folder import agreement, transport
 from jaxdist.sites.protocol import retirement
-from jaxdist.sites.settings import Joint, find_earlier_folder, read_keys
-from jaxdist.storage import home, manifest, paths
+from jaxdist.sites.settings import Joint, read_keys
+from jaxdist.storage import home, paths
 from jaxdist.storage.privacy_status import PRIVACY
 
 
 def find_ledger_path(settings: DPSGD, joint: Joint | None, folder: Path | None) -> Path | None:
     """The file of the ledger; None for a run that counts only in its checkpoints."""
-    if settings.ledger is not None:
-        path = home.expand_home(os.fspath(settings.ledger)).resolve()
-    elif joint is not None and (state := home.state_folder()):
-        root = joint.root if paths.is_remote(joint.root) else joint.root.resolve()
-        name = hashlib.sha256(os.fsencode(str(root))).hexdigest()[:16]
-        file = _find_inherited_ledger(joint, folder) or f"{name}-site-{joint.site}.json"
-        path = state / "ledgers" / file
-    elif joint is None and settings.total_epsilon is None:
+    if settings.ledger is None or settings.ledger == NO_LEDGER:
+        _check_without_ledger(settings, joint)
         return None
-    else:
-        raise Refused(
-            'this budget needs a file that outlasts the run; write ledger="patients.ledger"'
-        )
 
+    path = home.expand_home(os.fspath(settings.ledger)).resolve()
     shared_folder = None if joint is None else joint.root
     for other in filter(None, [folder, shared_folder]):
         if not paths.is_remote(other) and path.is_relative_to(other.resolve()):
@@ -46,16 +35,20 @@ def find_ledger_path(settings: DPSGD, joint: Joint | None, folder: Path | None) 
     return path
 
 
-def _find_inherited_ledger(joint: Joint, folder: Path | None) -> str | None:
-    """The name of the ledger in which a continued training keeps counting."""
-    if joint.continue_at is None:
-        return None
-    for run in filter(None, [find_earlier_folder(joint), folder]):
-        for step in reversed(manifest.list_saved_steps(run / CHECKPOINTS)):
-            budget = manifest.read_extra(run / CHECKPOINTS / str(step)).get(PRIVACY)
-            if budget and budget["file"]:
-                return Path(budget["file"]).name
-    return None
+def _check_without_ledger(settings: DPSGD, joint: Joint | None) -> None:
+    """A site counts before each message, and a total concerns several runs, so both need a file."""
+    fix = 'write ledger="patients.ledger", and the same file in every training on these data'
+    if joint is None and settings.total_epsilon is None:
+        if settings.ledger == NO_LEDGER:
+            return
+        fix += f'; if this is their only training, write ledger="{NO_LEDGER}"'
+
+    state = home.state_folder()
+    if joint is not None and state and (state / "ledgers").is_dir():
+        fix += f"; a site that has trained without naming one has its ledger in {state / 'ledgers'}"
+    raise Refused(
+        f"every training on the same data adds to their epsilon, which only a ledger can count; {fix}"
+    )
 
 
 def as_extra(budget: Budget, path: Path | None) -> dict[str, Any]:

@@ -172,7 +172,7 @@ class PrivacyHook:
 
         self._on_first_process(lambda: self._write_ledger(self.budget.ledger))
         self._note_other_sites()
-        if self._status.get("ledger_epsilon"):
+        if self._status.get("ledger_epsilon") or self._status.get("epsilon"):
             log(
                 f"{describe(self._status)}; the rest covers {max(self.budget.steps_left, 0):,} steps"
             )

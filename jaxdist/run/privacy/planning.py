@@ -112,8 +112,9 @@ def describe_shortfall(start: Start, entry: Entry, covered: int) -> str:
         fix = f"if these data may reveal more, write total_epsilon={total:g}"
     else:
         fix = f"write a smaller epsilon, or, if these data may reveal more, total_epsilon={total:g}"
+    counter = f"the ledger {start.path}" if start.path else "this training"
     return (
-        f"the ledger {start.path or 'of this run'} has spent epsilon {before:.3g} of "
+        f"{counter} has spent epsilon {before:.3g} of "
         f"{ledger.total_epsilon:g}, and the rest covers {max(covered, 0):,} of {remaining:,} steps; {fix}"
     )
 
@@ -157,14 +158,18 @@ def compute_status(config: Config, ledger: Ledger, training: str) -> dict[str, A
     steps = count_ledger_steps(ledger.entries, training)
     others = [name for name, x in ledger.entries.items() if x.steps and x.training != training]
     has_rows = not all(name.startswith(PERSON) for name in others)
+    of_all_trainings = {}
+    if experiment.privacy.has_ledger:
+        all_steps = count_ledger_steps(ledger.entries)
+        of_all_trainings = {
+            "has_mixed_units": has_rows and experiment.task.privacy_unit.startswith(PERSON),
+            "ledger_epsilon": accounting.compute_epsilon_bound(all_steps, ledger.delta),
+            "total_epsilon": ledger.total_epsilon,
+        }
     return {
-        "has_mixed_units": has_rows and experiment.task.privacy_unit.startswith(PERSON),
         "epsilon": accounting.compute_epsilon_bound(steps, ledger.delta),
         "planned_epsilon": experiment.privacy.epsilon,
-        "ledger_epsilon": accounting.compute_epsilon_bound(
-            count_ledger_steps(ledger.entries), ledger.delta
-        ),
-        "total_epsilon": ledger.total_epsilon,
+        **of_all_trainings,
         "delta": ledger.delta,
         "clip_norm": get_clip_norm(experiment),
         "steps": steps.total(),

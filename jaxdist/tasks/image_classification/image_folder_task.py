@@ -205,12 +205,15 @@ def image_folder(
     read_crops = private_images.make_crop_reader(
         train, side=side, smallest_crop=smallest_crop, preprocess=preprocess
     )
+    clip_norm = None
+    if params is not None and layers == "last":
+        clip_norm = private_images.derive_clip_norm(len(params[HEADS[type(model)]]["kernel"]))
     return task._replace(
         stream=RecordStream(order, read_crops),
         data_digest=partial(private_images.digest_files, train),
         not_private="",
         privacy_unit="image",
-        clip_norm=1.0,
+        clip_norm=clip_norm,
         intercept="" if pretrained is None else f"{HEADS[type(model)]}/bias",
     )
 

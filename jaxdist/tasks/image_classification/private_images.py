@@ -1,6 +1,7 @@
 """The images of a folder as records of DP-SGD: no image affects whether or how another is trained on."""
 
 import hashlib
+import math
 import os
 from collections.abc import Callable
 
@@ -31,6 +32,18 @@ def make_crop_reader(
         return loader.load_alone(plan)
 
     return read_crops
+
+
+def derive_clip_norm(features: int) -> float:
+    """The length of the last layer's gradient for an image that is predicted wrongly.
+
+    It is the error of the probabilities, at most √2, times the inputs, whose mean square is about 1.
+    A smaller norm would shorten the gradients of a rare class, and not those of a frequent one.
+
+    >>> derive_clip_norm(128)
+    16.1
+    """
+    return round(math.sqrt(2 * (1 + features)), 1)
 
 
 def select_evaluated(images: ImageFiles) -> ImageFiles:

@@ -194,6 +194,9 @@ def test_a_private_run_without_a_ledger_resumes_and_spends_only_the_rest(release
     assert_same(then["stopped_model"], model_of(run))
     assert 0 < read_spent(run)["epsilon"] < then["spent"]["epsilon"]
 
+    # The changelog has this upgrade step.
+    source = config.read_text("utf-8")
+    config.write_text(source.replace("clip_norm=1)", 'clip_norm=1, ledger="none")'), "utf-8")
     shell("train", config, "--feature", name, "--workdir", run, "--resume", "must")
     assert lines(run)[: len(begun)] == begun  # A repeated step would have other noise.
     assert_same(then["spent"], read_spent(run))

@@ -168,7 +168,9 @@ def test_after_an_upgrade_the_evaluation_of_a_finished_run_is_repeated():
 
 @pytest.mark.slow
 def test_a_private_run_cannot_repeat_its_steps_and_needs_force_once():
-    experiment = make_experiment(privacy=jd.DPSGD(epsilon=2, delta=1e-5, clip_norm=1))
+    experiment = make_experiment(
+        privacy=jd.DPSGD(epsilon=2, delta=1e-5, clip_norm=1, ledger="none")
+    )
     train(experiment)
     upgrade("jaxdist")
     assert train(experiment).finished

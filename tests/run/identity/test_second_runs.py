@@ -173,7 +173,9 @@ def test_the_initial_state_of_an_optimizer_is_compared():
 
 def test_a_finished_private_run_of_an_earlier_release_keeps_its_epsilon():
     def private(epsilon):
-        return make_experiment(privacy=jd.DPSGD(epsilon=epsilon, delta=1e-5, clip_norm=1))
+        return make_experiment(
+            privacy=jd.DPSGD(epsilon=epsilon, delta=1e-5, clip_norm=1, ledger="none")
+        )
 
     jd.train(private(2), "run")
     with pytest.raises(jd.Refused, match="budget is spent"):

@@ -139,8 +139,8 @@ def test_a_kill_at_any_removal_leaves_no_mixture_of_the_runs():
 
 
 def test_a_ledger_outlasts_the_run_and_protects_it():
-    def private(**options):
-        return make_experiment(privacy=jd.DPSGD(epsilon=2, delta=1e-5, clip_norm=1, **options))
+    def private(ledger="none"):
+        return make_experiment(privacy=jd.DPSGD(epsilon=2, delta=1e-5, clip_norm=1, ledger=ledger))
 
     jd.train(private(), RUN)
     lines = []

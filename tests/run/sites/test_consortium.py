@@ -43,6 +43,7 @@ pytestmark = [
 TABLE = str(CONFIGS / "table.py")
 FILE = """folder = "shared"
 key_file = "sites.key"
+ledger = "own.ledger"
 label = "ill"
 steps = 40
 epsilon = 3
@@ -99,7 +100,7 @@ def test_a_site_gets_its_number_from_its_key_and_may_be_stricter():
     ("flags", "message"),
     [
         ("--epsilon 4", "allows at most 3"),
-        ("--epsilon None", "demands differential privacy"),
+        ("--epsilon None --ledger None", "demands differential privacy"),
         ("--delta 1e-3", "allows at most 1e-05"),
         ("--key-file None", "this one has no key"),
         ("--members-file None", "contradicts"),
@@ -129,7 +130,7 @@ def test_a_forgotten_key_a_secret_and_a_misplaced_option_are_named():
     ("old", "new", "message"),
     [
         ("epsilon = 3", "epsilon = 8", "another value for epsilon"),
-        ("epsilon = 3", "", "it lacks epsilon"),
+        ('ledger = "own.ledger"\nlabel = "ill"\nsteps = 40\nepsilon = 3', 'label = "ill"\nsteps = 40', "it lacks epsilon"),
         ("steps", "penalty = 0.1\nsteps", "it adds penalty"),
         ("max = 80", "max = 90", "another value for schema.age"),
         ("north =", "nord =", "another value for members"),
@@ -250,7 +251,8 @@ def test_a_member_may_edit_its_file_but_not_its_privacy():
         experiment = read(old=old, new=new).experiment
         check_consortium(experiment.joint, experiment.privacy, workdir)
 
-    check("epsilon = 3", 'epsilon = 3.0 # agreed\nledger = "mine"', None)
+    check("epsilon = 3", "epsilon = 3.0 # agreed", None)
+    check("own.ledger", "mine", None)
     with pytest.warns(jd.ResultWarning, match="another value for steps.*fine if all"):
         check("steps = 40", "steps = 60", Path("run"))
     with pytest.raises(jd.Refused, match="another value for epsilon"):

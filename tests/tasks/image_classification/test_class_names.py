@@ -122,7 +122,7 @@ def test_of_a_thousand_classes_the_most_frequent_and_the_rarest_are_shown():
 @pytest.mark.slow
 @pytest.mark.essential
 def test_a_private_run_neither_prints_nor_stores_counts(sources, tmp_path, capsys):
-    privacy = jd.DPSGD(epsilon=8, delta=1e-3, clip_norm=1)
+    privacy = jd.DPSGD(epsilon=8, delta=1e-3, clip_norm=1, ledger="none")
     train(make_task("tfds_images", sources), tmp_path, steps=2, privacy=privacy)
     assert "dark (15)" not in "".join(capsys.readouterr())
     assert json.loads((tmp_path / "model" / "model.json").read_text())["read"] == []
