@@ -18,6 +18,10 @@ class NothingIntact(Refused):
     """Checkpoints exist, but none of them is intact."""
 
 
+class SitesMissing(Refused):
+    """A site has waited in vain for others. It has saved, and a new start continues, so it exits with 75."""
+
+
 class NotFinite(FloatingPointError):
     """A value of a run is NaN or infinite; the message names the step, the worker and the leaf.
 

@@ -29,6 +29,7 @@ from jaxdist.cli import (
     verify,
     watch,
 )
+from jaxdist.errors import SitesMissing
 from jaxdist.processes.lifecycle import protocol, tracebacks
 from jaxdist.run.config import command_line, config_module, flag_names, grouped_help
 from jaxdist.run.config.repeated_flags import split_flags
@@ -104,7 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         3: all checkpoints are damaged
         70: an unexpected error; its traceback is on stderr, and in the run's folder if there is one
         74: the disk is full or gone
-        75: stopped and saved, or stuck; the same command resumes the run
+        75: stopped and saved, stuck, or other sites are missing; the same command resumes the run
         130: interrupted
         141: the output was closed, as by `| head`; train, launch and sweep continue instead
     """
@@ -124,7 +125,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         code = printing.exit_code(error)
         if code == protocol.UNREAD:
             return code
-        if code in protocol.REFUSED:
+        if code in protocol.REFUSED or isinstance(error, SitesMissing):
             return _say(printing.message(error), code)
         if isinstance(error, MemoryError):
             why = f"this host is out of memory ({str(error)[:200] or 'MemoryError'})"

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import NoReturn
 
-from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused
+from jaxdist.errors import NoMemory, NoRoom, NotFinite, NothingIntact, Refused, SitesMissing
 from jaxdist.processes.lifecycle import exits, protocol, tracebacks
 from jaxdist.storage.metric_records import (
     DISTANCE,
@@ -101,6 +101,8 @@ def exit_code(error: BaseException) -> int:
         return protocol.UNREAD
     if isinstance(error, NotFinite):
         return protocol.NOT_FINITE
+    if isinstance(error, SitesMissing):
+        return protocol.RESTART
     if isinstance(error, NothingIntact):
         return protocol.NOTHING_INTACT
     if isinstance(error, NoRoom) or getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):

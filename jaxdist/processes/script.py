@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 
 import jax
 
-from jaxdist.errors import Refused
+from jaxdist.errors import Refused, SitesMissing
 from jaxdist.processes import coordinator, threads
 from jaxdist.processes.lifecycle import environment, exits, protocol
 from jaxdist.utils import terminal
@@ -107,6 +107,8 @@ def _exit_after_error(
 
     if isinstance(error, KeyboardInterrupt):
         _flush_and_exit(protocol.INTERRUPTED)
+    if isinstance(error, SitesMissing):
+        _flush_and_exit(protocol.RESTART)
     if isinstance(error, Refused):
         _flush_and_exit(protocol.REFUSAL)
     _flush_and_exit(protocol.FAILED)

@@ -233,8 +233,6 @@ def end_script_if_stopped() -> Iterator[None]:
         return
     if coordinator.is_first():
         name = signal.Signals(numbers[0]).name
-        message = (
-            f"{name} arrived during training: the run is saved; run the same script again to resume"
-        )
+        message = f"{name} arrived during training: the run is saved, and the script ends here"
         terminal.print_line(message, sys.stderr)
     raise SystemExit(protocol.RESTART)

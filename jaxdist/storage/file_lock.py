@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from jaxdist.errors import NoRoom, Refused
+from jaxdist.storage import paths
 
 # Process ids and host names repeat, above all in containers.
 TOKEN = secrets.token_hex(8)
@@ -65,7 +66,8 @@ def hold_lock(
         try:
             lock.acquire(activity, is_shared=is_shared)
         except OSError as error:
-            raise Refused(f"--workdir {folder}: {_explain_error(error)}; choose another") from None
+            fix = paths.suggest_room(error, "choose another")
+            raise Refused(f"--workdir {folder}: {_explain_error(error)}; {fix}") from None
         yield lock.assert_held
     except Refused:
         if lock.is_removable() and not should_keep():

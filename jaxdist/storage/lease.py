@@ -82,7 +82,10 @@ def hold_lease(
         paths.check_store(folder)
         lease.acquire(log)
     except OSError as error:
-        raise Refused(f"--workdir {folder}: {error.strerror or error}; choose another") from None
+        fix = paths.suggest_room(
+            error, "check that it can be reached and written, or choose another"
+        )
+        raise Refused(f"--workdir {folder}: {error.strerror or error}; {fix}") from None
 
     lease.start_renewing()
     try:

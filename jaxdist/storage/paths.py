@@ -7,6 +7,7 @@ each object is written atomically. So a checkpoint is uploaded file by file, wit
 
 import base64
 import contextlib
+import errno
 import glob
 import operator
 import os
@@ -442,9 +443,18 @@ def check_writable(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise Refused(f"{folder}: {error.strerror}; choose another folder") from None
+        raise Refused(
+            f"{folder}: {error.strerror}; {suggest_room(error, 'choose another folder')}"
+        ) from None
     if not os.access(folder, os.W_OK | os.X_OK):
         raise Refused(f"{folder}: {suggest_fix(folder)}")
+
+
+def suggest_room(error: OSError, otherwise: str) -> str:
+    """The fix for an error in a folder. A new folder does not help a full disk, and lacks the saved steps."""
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return "free some space, or move this folder to a larger disk"
+    return otherwise
 
 
 def suggest_fix(folder: Path) -> str:
@@ -456,9 +466,11 @@ def suggest_fix(folder: Path) -> str:
     except OSError:
         return "it or its disk was removed: bring it back, or choose another folder"
     if flags & os.ST_RDONLY:
-        return "its disk is read-only: mount it for writing, or choose another folder"
+        return "its disk is read-only: mount it for writing, or copy the folder to another"
     if not os.access(folder, os.W_OK | os.X_OK):
-        return "you may not write there: change its permissions, or choose another folder"
+        return (
+            "you may not write there: change its permissions, or copy the folder to another place"
+        )
     import resource  # Windows lacks it, and `jd.execute` imports this module.
 
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)

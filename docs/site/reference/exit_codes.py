@@ -28,8 +28,8 @@ CODES: dict[int, tuple[str, str]] = {
         "No.",
     ),
     protocol.RESTART: (
-        "The run was stopped and saved before its end, a process was stuck or frozen, or the JAX runtime "
-        "failed. The same command resumes the run.",
+        "The run was stopped and saved before its end, a site has waited in vain for others, a process was "
+        "stuck or frozen, or the JAX runtime failed. The same command resumes the run.",
         "Yes, except that `jaxdist launch` does not restart a run that was asked to stop.",
     ),
     protocol.INTERRUPTED: ("A second Ctrl-C ended the run without saving it.", "No."),

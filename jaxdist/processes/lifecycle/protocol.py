@@ -68,7 +68,7 @@ FAILED = 70
 # The disk is full or gone, or another run uses the folder.
 NO_ROOM = 74
 # Running the same command again continues the run (EX_TEMPFAIL): a process was stuck, JAX's runtime failed,
-# or the run was asked to stop and has saved.
+# the run was asked to stop and has saved, or a site has waited in vain for others.
 RESTART = 75
 # Stopped at once by Ctrl-C, without saving. As in a shell, 128 + n means: ended by signal n.
 INTERRUPTED = 130

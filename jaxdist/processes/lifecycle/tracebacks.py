@@ -7,6 +7,7 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
+from jaxdist.errors import SitesMissing
 from jaxdist.storage import paths
 from jaxdist.utils.credentials import conceal_text
 
@@ -35,7 +36,7 @@ def save_on_error(
     try:
         yield
     except Exception as error:
-        if code(error) not in codes:
+        if code(error) not in codes and not isinstance(error, SitesMissing):
             save_traceback(folder, format_redacted(error), process=0, at=now())
         raise
 

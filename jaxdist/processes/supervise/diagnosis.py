@@ -72,7 +72,7 @@ def diagnose_clean_exit(errors_folder: Path, received_signals: list[int]) -> Att
 
     # The signal did not come through the supervisor, so the user is told that the run is not finished.
     cause += ", by a signal to one of the processes"
-    details = f"jaxdist launch: {cause}; run the same command again to continue"
+    details = f"jaxdist launch: {cause}; to continue, run the same command, without any overwrite"
     return AttemptEnd(0, cause, may_restart=False, details=details, stopped=True)
 
 

@@ -117,6 +117,7 @@ def train_config(
             after_removal=site.move_into_run_folder if site else None,
             earlier_run=site.earlier_run if site else None,
         )
+        stack.enter_context(overwrite.guard_advice(resume))
         stack.enter_context(warnings.recording())
         if run.is_complete:
             warnings.reissue_earlier()

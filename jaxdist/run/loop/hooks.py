@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from jaxdist.algorithms.base import State
+from jaxdist.errors import Refused
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.type_aliases import PyTree, StopRequested
 
@@ -18,6 +19,7 @@ class HookResult(NamedTuple):
       metrics: numbers to add to the record of the step at which the hook was called.
       is_stopped: whether the hook was interrupted. The loop then saves and ends.
       error: the message with which it then ends; empty after a stop request.
+      error_type: the exception for that message.
       evaluation: results of evaluations at `step`, which the loop records and does not repeat.
       is_best: whether this state is the best so far, and so needs a checkpoint.
       is_over: whether the hook has completed the run, perhaps before its last step.
@@ -28,6 +30,7 @@ class HookResult(NamedTuple):
     metrics: Mapping[str, float] = {}
     is_stopped: bool = False
     error: str = ""
+    error_type: type[Refused] = Refused
     evaluation: Mapping[str, float] = {}
     is_best: bool = False
     is_over: bool = False

@@ -4,14 +4,15 @@ The record is marked first. From then on every start treats the folder as empty 
 kill never leaves a mixture of two runs. The record of the new run replaces the marked one.
 """
 
+import contextlib
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import get_args
 
 from jaxdist.checkpoint import step_folders
-from jaxdist.errors import Refused
+from jaxdist.errors import NoRoom, Refused, SitesMissing
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.run.loop import samples
@@ -72,6 +73,17 @@ def choose_resume(resume: Resume, log: Log, environment: Mapping[str, str] = os.
             "run each time; choose a new folder instead"
         )
     return resume
+
+
+@contextlib.contextmanager
+def guard_advice(resume: Resume) -> Iterator[None]:
+    """Keeps the advice to start again from deleting the steps of a run that has overwritten another."""
+    try:
+        yield
+    except (NoRoom, SitesMissing) as error:
+        if resume == "overwrite":
+            error.args = (f'{error}; leave out resume="overwrite" then, or it deletes this run',)
+        raise
 
 
 def is_interrupted(folder: Path) -> bool:

@@ -35,6 +35,7 @@ class StackedTracker:
         self._active = dict(enumerate(trackers))  # The key is the run's row in the stacked arrays.
         self._unstack = unstack
         self._gathered: dict[int, Metrics] = {}
+        self._is_stopping = False
 
     def is_over(self) -> bool:
         """Whether all runs have dropped out."""
@@ -78,14 +79,15 @@ class StackedTracker:
                 tracker.report(last_step)
 
     def evaluate(self, state: State, step: int, names: Sequence[str]) -> None:
-        """Evaluates one run after the other, until a stop breaks that off."""
+        """Evaluates one run after the other, until a stop or an error breaks that off."""
         waiting = dict(self._active)
         for row in list(waiting):
             tracker = waiting.pop(row)
             try:
                 with self._drop_if_diverged(row):
                     tracker.evaluate(self._unstack(state, row), step, names)
-            except Interrupted:
+            except Interrupted, Exception:
+                self._is_stopping = True
                 for later_row, later in waiting.items():
                     later.postpone_evaluation(self._unstack(state, later_row), step, names)
                 raise
@@ -97,7 +99,7 @@ class StackedTracker:
     def save(self, state: State, step: int) -> None:
         """Saves the runs that are due. If none is due, the loop is stopping, and all are saved."""
         rows = [row for row, tracker in self._active.items() if tracker.is_save_due(step)]
-        if not rows:
+        if self._is_stopping or not rows:
             rows = list(self._active)
 
         for row in rows:

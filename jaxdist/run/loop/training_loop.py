@@ -9,7 +9,7 @@ from functools import partial
 import jax
 
 from jaxdist.algorithms.base import State
-from jaxdist.errors import NoMemory, Refused
+from jaxdist.errors import NoMemory
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import barriers
 from jaxdist.processes.agreed_stop import AgreedFailure
@@ -170,7 +170,7 @@ class TrainingLoop:
     ) -> Iterator[None]:
         """Saves the state if a block fails that leaves it intact, so that a bad example costs no training.
 
-        Several processes save only if they have stopped together. Sites and stacked runs skip this save.
+        Several processes save only if they have stopped together. Sites skip this save.
         """
         try:
             yield
@@ -190,7 +190,7 @@ class TrainingLoop:
 
     def _try_to_save(self, phase: str, problem: str, before_save: Callable[[], None]) -> str:
         """Saves after an error. If that fails too, it returns a note for the first error."""
-        if not isinstance(self.trainer, Trainer) or self.step == self.run.first_step:
+        if self.step == self.run.first_step:
             return ""
         # A step that has failed on the devices has used up the state.
         if any(x.is_deleted() for x in jax.tree.leaves(self.state)):
@@ -286,7 +286,7 @@ class TrainingLoop:
         if result.error:
             self._save_unfinished()
             self.tracker.wait_for_saves()
-            raise Refused(f"step {self.step}: {result.error}")
+            raise result.error_type(f"step {self.step}: {result.error}")
         return has_skipped
 
     def _barrier(self, phase: str) -> None:

@@ -36,7 +36,7 @@ def check_disk_space(folder: Path, state: Any, *, kept: int = 2) -> None:
         checkpoint_bytes = size_bytes(state)
         saved_count = min(len(manifest.list_saved_steps(folder / CHECKPOINTS)), kept)
         count = kept + 1 - saved_count
-        fix = "choose another folder"
+        fix = "free some space, or move this folder to a larger disk"
 
     needed_bytes = count * checkpoint_bytes
     with barriers.share_refusal("room"):

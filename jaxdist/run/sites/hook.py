@@ -270,6 +270,7 @@ class SiteHook:
             outcome.metrics,
             is_stopped=outcome.is_interrupted,
             error=outcome.error,
+            error_type=outcome.error_type,
             evaluation=self._evaluation.local.pop(outcome.step, {}) | pooled,
             is_best=is_new_best,
             is_over=is_over and not outcome.is_interrupted,

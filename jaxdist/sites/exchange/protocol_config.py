@@ -135,6 +135,7 @@ def complete_config(
         min_sites = max(min_sites, 2)
     return config._replace(
         min_sites=min_sites,
+        fewest_sites=checks.count_needed_sites(joint, outer),
         awaits_partner=config.has_budget and min_sites > 1,
         awaits_sites=min_sites > 1 and not (config.has_budget or joint.mixed_privacy),
         slices=recorded.get(SLICES, 0),

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from jaxdist.errors import Refused
+from jaxdist.errors import Refused, SitesMissing
 from jaxdist.sites.folder import presence, transport
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol.config import poll_intervals
@@ -31,10 +31,6 @@ LEAST_SECONDS = 60.0
 
 class Changed(Exception):
     """The set of sites has changed, or they have agreed already, so this site starts the exchange again."""
-
-
-class TooFewSites(Refused):
-    """A site has given up waiting for the summaries of the others."""
 
 
 def read_agreed(shared: Shared) -> Agreed | None:
@@ -86,7 +82,7 @@ class Exchange:
 
         Raises:
           Changed: call `begin`, and repeat all stages.
-          TooFewSites: fewer than `min_sites` sites have come by the deadline.
+          SitesMissing: fewer than `min_sites` sites have come by the deadline.
         """
         # A summary depends on the earlier stages, so it counts only for sites that got the same results from
         # them.
@@ -118,7 +114,7 @@ class Exchange:
             raise Changed
         if len(summaries) < self._min_sites:
             absent = {*range(self._joint.sites)} - set(map(int, summaries))
-            raise TooFewSites(
+            raise SitesMissing(
                 f"the encoding of the inputs needs min_sites={self._min_sites}, and {format_sites(absent)} "
                 f"did not come within {waited:.0f} s: start the missing sites, and this one again; to train "
                 "without them, write a smaller min_sites"
@@ -155,7 +151,7 @@ class Exchange:
         """Returns the error for mismatched summaries, after giving the other sites time to see it too."""
         root = self._shared.root
         senders = {int(site) for stage in self.used.values() for site in stage}
-        if senders <= {self._joint.site} or isinstance(error, TooFewSites):
+        if senders <= {self._joint.site} or isinstance(error, SitesMissing):
             return error
 
         _, longest_pause = transport.choose_pauses(root)

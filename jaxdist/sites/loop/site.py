@@ -441,7 +441,7 @@ class Site:
     def _interrupt(self, outcome: Outcome) -> None:
         self._exchange.await_outer_state()
         if outcome.error:
-            raise Refused(outcome.error)
+            raise outcome.error_type(outcome.error)
         self._close_after_stop()
 
     def _close_after_stop(self) -> None:

@@ -17,6 +17,7 @@ class ProtocolConfig(NamedTuple):
       period: the steps from one round to the next, unless there are `round_seconds`.
       steps: the steps of the whole training.
       weight: the weight that this site declares; 0 if it declares none.
+      fewest_sites: the sites that the algorithm needs in a round, whatever `min_sites` is.
       has_votes: whether a robust aggregator gives each site one vote, whatever its steps.
       keeps_outer: whether a site still has the outer parameters of the previous round after its local steps.
       examples: the examples in a step of this site.
@@ -67,6 +68,7 @@ class ProtocolConfig(NamedTuple):
     awaits_partner: bool = False
     awaits_sites: bool = False
     first_step: int = 0
+    fewest_sites: int = 1
 
     @property
     def opening_round(self) -> int:
@@ -106,6 +108,13 @@ class ProtocolConfig(NamedTuple):
         if number == 0:
             return 0
         return (number + self.delay // self.period) * self.period
+
+    def is_in_last_tenth(self, number: int) -> bool:
+        """Whether a round other than the first is in the last tenth or the last period of the training."""
+        if self.round_seconds or number <= self.opening_round + 1:
+            return False
+        length = max((self.steps - self.first_step) // 10, self.period * self.fragments)
+        return self.applied_at(number) > self.steps - length
 
     def rounds_until(self, step: int) -> int:
         """The number of rounds that end at or before a step, if they are not timed."""

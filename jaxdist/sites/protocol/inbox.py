@@ -36,6 +36,7 @@ class Inbox:
         counted: Sequence[int] = (),
     ) -> None:
         self.before = before
+        self.min_sites = config.min_sites  # Sites without a budget can lower it.
         self.counting: dict[MessageId, Header] = {}
         self._config = config
         self._number = number
@@ -148,7 +149,7 @@ class Inbox:
 
         # A site that has just caught up has no steps for the exchanges that were pending then.
         sites_with_steps = {site for (site, _), header in counting.items() if header.steps}
-        is_void = config.delay > 0 and len(sites_with_steps) < config.min_sites
+        is_void = config.delay > 0 and len(sites_with_steps) < self.min_sites
         counted = list(self._counted)
         if is_void:
             message_weights = dict.fromkeys(message_weights, 0.0)

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from jaxdist.errors import Refused
+from jaxdist.errors import Refused, SitesMissing
 from jaxdist.sites.protocol import (
     cleanup,
     continuation,
@@ -55,6 +55,7 @@ class Outcome(NamedTuple):
       seconds: how long to train, if rounds are timed.
       is_interrupted: whether it has to save and end, although the training is not over.
       error: why; empty if it was asked to stop.
+      error_type: the exception for that message, which determines the exit code.
     """
 
     position: Position
@@ -64,6 +65,7 @@ class Outcome(NamedTuple):
     seconds: float = 0.0
     is_interrupted: bool = False
     error: str = ""
+    error_type: type[Refused] = Refused
 
 
 class Member:
@@ -141,7 +143,10 @@ class Member:
             except retirement.BudgetSpent:
                 yield from self._retire()
         except Interrupted as error:
-            return Outcome(self._position, self._step, is_interrupted=True, error=str(error))
+            kind = SitesMissing if isinstance(error, requests.WaitedInVain) else Refused
+            return Outcome(
+                self._position, self._step, is_interrupted=True, error=str(error), error_type=kind
+            )
 
         now = yield requests.Now()
         self._steps_began_at = now

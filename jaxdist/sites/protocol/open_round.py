@@ -201,6 +201,7 @@ class OpenRound:
             if has_record:
                 return (yield from read_round(self._number))
             missing = yield from waiting.list_missing(announced, now)
+            inbox.min_sites = retirement.count_needed_sites(config, self._number, announced)
             self.open_at = now
 
             record = None
@@ -209,7 +210,7 @@ class OpenRound:
             elif missing and not is_overdue:
                 if is_log_due and waiting.quorum_at is None:
                     self._log_waiting(missing, announced)
-            elif len(inbox.members()) < config.min_sites:
+            elif len(inbox.members()) < inbox.min_sites:
                 yield from self._verify(inbox)
                 yield from self._wait_for_minimum(inbox, announced, waited)
             else:
@@ -254,7 +255,7 @@ class OpenRound:
         config = self._config
         members = inbox.members()
         announced_by_absent = {site: n for site, n in announced.items() if site not in members}
-        reason = retirement.explain_too_few_sites(config, announced_by_absent)
+        reason = retirement.explain_too_few_sites(config, self._number, announced_by_absent)
         if reason:
             raise requests.Interrupted(reason)
         yield from self._store_snapshot_if_awaited(inbox, announced)
@@ -266,8 +267,8 @@ class OpenRound:
             self._log_once(f"{format_sites(departed)} left before the end, and {need}")
         if waited >= config.deadline_seconds:
             running = yield from requests.filter_running(absent)
-            if len(members) + len(running) < config.min_sites or waited >= PATIENCE_SECONDS:
-                raise requests.Interrupted(
+            if len(members) + len(running) < inbox.min_sites or waited >= PATIENCE_SECONDS:
+                raise requests.WaitedInVain(
                     f"{need}, and {format_sites(absent)} did not come within {waited:.0f} s: start the "
                     "missing sites, and then this one again; if they are gone for good, write a smaller "
                     "min_sites"

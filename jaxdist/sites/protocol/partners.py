@@ -30,7 +30,7 @@ def await_partner(config: ProtocolConfig, log: Log) -> Procedure[None]:
         if now - alone_at >= REGISTRATION_SECONDS:
             return
         if not running and now - began >= config.deadline_seconds:
-            raise requests.Interrupted(
+            raise requests.WaitedInVain(
                 f"a round needs min_sites={config.min_sites}, and no other site came within "
                 f"{now - began:.0f} s, so this one has sent no update: start the others, and this one "
                 "again, perhaps with a larger deadline_seconds; to spend its privacy budget alone, write "
@@ -61,7 +61,7 @@ def await_sites(config: ProtocolConfig, log: Log) -> Procedure[None]:
         if waited >= config.deadline_seconds:
             running = yield from requests.filter_running(absent)
             if len(registered) + len(running) < config.min_sites or waited >= PATIENCE_SECONDS:
-                raise requests.Interrupted(
+                raise requests.WaitedInVain(
                     f"a round needs a quorum of min_sites={config.min_sites}, and {format_sites(absent)} "
                     f"did not come within {waited:.0f} s, so this one has sent no update: see whether they "
                     "were rejected, start them, and then this one again"

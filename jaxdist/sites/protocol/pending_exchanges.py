@@ -33,7 +33,7 @@ class PendingExchange:
       ended: when all that the outer step needs was in memory.
       waited_seconds: for how long the training stood still.
       result: this site's side of the round, and the record; None if it has not got so far.
-      error: why the site has to end; empty if it need not.
+      error: why the site has to end; None if it need not.
     """
 
     launched: float
@@ -41,7 +41,7 @@ class PendingExchange:
     ended: float = 0.0
     waited_seconds: float = 0.0
     result: tuple[OpenRound, Round] | None = None
-    error: str = ""
+    error: Interrupted | None = None
 
 
 class PendingExchanges:
@@ -120,7 +120,7 @@ class PendingExchanges:
         yield requests.Await(number, None)
         exchange.waited_seconds = (yield requests.Now()) - began
         if exchange.error:
-            raise Interrupted(exchange.error)
+            raise exchange.error
         if exchange.result is None:
             yield from self.cancel()
             return None
@@ -166,7 +166,8 @@ class PendingExchanges:
             exchange.ended = yield requests.Now()
             exchange.result = (open_round, record)
         except (Interrupted, NeedsDevices) as error:
-            exchange.error = str(error)
+            if isinstance(error, Interrupted) and str(error):
+                exchange.error = error
 
     def _await_version(self, number: int, exchange: PendingExchange) -> Procedure[str | None]:
         """The version after a round, once the training is known to continue; None if the round failed."""

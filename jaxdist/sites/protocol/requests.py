@@ -291,6 +291,10 @@ class Interrupted(Exception):
     """The site stops waiting, and can resume later. It has a message unless the site was asked to stop."""
 
 
+class WaitedInVain(Interrupted):
+    """Too few sites have come by the deadline."""
+
+
 def resume(procedure: Procedure[Any], answer: Any) -> Any:
     """Gives a procedure the answer to its request, which may be `Interrupted`, and returns its next one."""
     if isinstance(answer, Interrupted):

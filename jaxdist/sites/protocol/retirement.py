@@ -20,10 +20,21 @@ def check_budget(config: ProtocolConfig, step: int) -> Procedure[None]:
         raise BudgetSpent
 
 
-def explain_too_few_sites(config: ProtocolConfig, announced: Mapping[int, int]) -> str:
+def count_needed_sites(config: ProtocolConfig, number: int, announced: Mapping[int, int]) -> int:
+    """`min_sites`, less the sites whose budget has ended shortly before the training.
+
+    The steps of a message that a kill has cut off stay spent, so their site lacks them in the last rounds.
+    """
+    if not config.is_in_last_tenth(number):
+        return config.min_sites
+    remaining = config.sites - sum(n == RETIRED for n in announced.values())
+    return max(min(config.min_sites, remaining), config.fewest_sites)
+
+
+def explain_too_few_sites(config: ProtocolConfig, number: int, announced: Mapping[int, int]) -> str:
     """Says why there can be no further round; empty if enough sites have a budget."""
     retired = [site for site, n in announced.items() if n == RETIRED]
-    if config.sites - len(retired) >= config.min_sites:
+    if config.sites - len(retired) >= count_needed_sites(config, number, announced):
         return ""
     fewer = "a smaller min_sites, or with " if len(retired) < config.sites else ""
     return (
@@ -56,7 +67,7 @@ def await_the_end(config: ProtocolConfig) -> Procedure[str]:
                 return ""
         elif running:
             active_at = now
-        elif reason := explain_too_few_sites(config, announced):
+        elif reason := explain_too_few_sites(config, number + 1, announced):
             return reason
         elif now - active_at > max(config.deadline_seconds, PATIENCE_SECONDS):
             return (

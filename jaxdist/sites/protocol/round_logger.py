@@ -73,7 +73,8 @@ class RoundLogger:
         config = self._config
         self._present = record.members() | (record.ignored_sites() & self._present)
         self._expected |= {*record.members(), *record.absent}
-        if record.totals and not record.is_opening and len(record.members()) < config.min_sites:
+        needed = config.fewest_sites if config.is_in_last_tenth(number) else config.min_sites
+        if record.totals and not record.is_opening and len(record.members()) < needed:
             self._warn(
                 f"site {record.by} has decided round {number} with fewer sites than "
                 f"min_sites={config.min_sites}; write the same min_sites at all sites"

@@ -75,7 +75,7 @@ def test_a_stopped_run_is_not_finished(tmp_path, monkeypatch, supervisor, restar
     end = diagnosis.diagnose_clean_exit(tmp_path, [])
     assert end.stopped == bool(supervisor)
     assert end.exit_code == (75 if supervisor else 0)
-    assert ("run the same command again to continue" in end.details) == bool(supervisor)
+    assert ("to continue, run the same command" in end.details) == bool(supervisor)
     # Who sent the signal to the supervisor was told by it.
     assert diagnosis.diagnose_clean_exit(tmp_path, [signal.SIGTERM]).details == ""
 

@@ -11,7 +11,7 @@ from jaxdist.cli import main
 LAUNCH = ["launch", "--on", "gke-jobset", "--dry-run", "--gpus-per-node", "1"]
 
 
-def launched(capsys, *options, command=("train", "a.py")):
+def launched(capsys, *options, command=("train", "a.py", "--workdir", "gs://bucket/run")):
     """The pod, and the remarks."""
     assert main.main([*LAUNCH, *options, "--", *command]) == 0
     out, err = capsys.readouterr()
@@ -53,11 +53,13 @@ def test_pods_get_volumes_secrets_and_a_service_account_also_by_the_printed_comm
 
 
 @pytest.mark.parametrize("workdir", ["/runs/a", "/runs2/a", "/runs/old/a", "runs/a", "/runs/../a"])
-def test_only_a_run_folder_on_a_writable_volume_gets_no_warning(capsys, workdir):
-    command = "train", "a.py", "--workdir", workdir
-    _, remarks = launched(capsys, "--volume=a:/runs", "--volume=b:/runs/old:ro", command=command)
-    assert ("pods share no disk" in remarks) == (workdir not in ("/runs/a", "/runs/old/a"))
-    assert ("the volume at /runs/old is read-only" in remarks) == (workdir == "/runs/old/a")
+def test_only_a_run_folder_on_a_writable_volume_is_accepted(capsys, workdir):
+    volumes = "--volume=a:/runs", "--volume=b:/runs/old:ro"
+    code = main.main([*LAUNCH, *volumes, "--", "train", "a.py", "--workdir", workdir])
+    manifest, error = capsys.readouterr()
+    assert (code, bool(manifest)) == ((0, True) if workdir == "/runs/a" else (2, False))
+    assert ("pods share no disk" in error) == (workdir not in ("/runs/a", "/runs/old/a"))
+    assert ("the volume at /runs/old is read-only" in error) == (workdir == "/runs/old/a")
 
 
 @pytest.mark.parametrize(

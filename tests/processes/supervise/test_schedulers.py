@@ -205,13 +205,11 @@ def test_a_topology_has_as_many_chips_as_its_hosts(capsys, options, words):
 
 
 @pytest.mark.parametrize("workdir", [[], ["--workdir", "runs/a"], ["--workdir=file:///tmp/a"]])
-def test_pods_that_share_no_folder_are_warned_about(capsys, workdir):
+def test_pods_that_share_no_folder_are_rejected(capsys, workdir):
     command = ["train", "c.py", *workdir]
-    for site, remarked in (("gke-jobset", True), ("slurm", False)):
-        assert main.main(["launch", "--on", site, "--dry-run", "--", *command]) == 0
-        assert ("or write --workdir gs://BUCKET/run" in capsys.readouterr().err) == remarked
-    assert main.main(["launch", "--on", "gke-jobset", "--dry-run", "--", *AFAR]) == 0
-    assert "--workdir gs://BUCKET/run" not in capsys.readouterr().err
+    line = refused(capsys, "--on", "gke-jobset", "--dry-run", command=command)
+    assert "or write --workdir gs://BUCKET/run" in line
+    assert printed(capsys, "--on", "slurm", command=command)
 
 
 def test_local_launch_options_are_warned_about_where_they_have_no_effect(capsys):
@@ -374,7 +372,8 @@ def test_a_job_without_gpus_is_warned_about_unless_that_is_meant(capsys, site):
     ],
 )
 def test_the_last_hint_is_the_command_that_submits_this_very_job(capsys, site, options, reader):
-    assert main.main(["launch", "--on", site, "--dry-run", *options, "--", *NASTY]) == 0
+    command = AFAR if site == "gke-jobset" else NASTY
+    assert main.main(["launch", "--on", site, "--dry-run", *options, "--", *command]) == 0
     output = capsys.readouterr()
     line = output.err.splitlines()[-1].removeprefix("jaxdist: to submit it: jaxdist ")
     assert line.endswith(f" | {reader}")
@@ -411,6 +410,8 @@ def test_every_site_runs_a_script_as_it_is_and_restarts_it_only_on_request(capsy
     text = printed(capsys, "--on", "slurm", command=script)
     assert ran(text, tmp_path, srun) == (70, script)
     text = printed(capsys, "--on", "slurm", "--max-restarts", "1", command=script)
+    for _ in range(3):  # A time limit is no failure.
+        assert ran(text, tmp_path, "return 75") == (75, ["again"])
     assert ran(text, tmp_path, srun) == (70, [*script, "again"])
     assert ran(text, tmp_path, srun) == (70, script)
 

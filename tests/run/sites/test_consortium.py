@@ -43,10 +43,10 @@ pytestmark = [
 TABLE = str(CONFIGS / "table.py")
 FILE = """folder = "shared"
 key_file = "sites.key"
-ledger = "own.ledger"
 label = "ill"
 steps = 40
 epsilon = 3
+ledger = "own.ledger"
 
 [schema]
 ill = [0, 1]
@@ -130,7 +130,7 @@ def test_a_forgotten_key_a_secret_and_a_misplaced_option_are_named():
     ("old", "new", "message"),
     [
         ("epsilon = 3", "epsilon = 8", "another value for epsilon"),
-        ('ledger = "own.ledger"\nlabel = "ill"\nsteps = 40\nepsilon = 3', 'label = "ill"\nsteps = 40', "it lacks epsilon"),
+        ('epsilon = 3\nledger = "own.ledger"', "", "it lacks epsilon"),
         ("steps", "penalty = 0.1\nsteps", "it adds penalty"),
         ("max = 80", "max = 90", "another value for schema.age"),
         ("north =", "nord =", "another value for members"),

@@ -16,6 +16,7 @@ from support import joint_jobs
 from support.joint_jobs import PERIOD, PROBLEM
 
 import jaxdist as jd
+from jaxdist.errors import SitesMissing
 from jaxdist.sites import checks, protection, sealing
 from jaxdist.sites.folder import agreement, fact_checks, summaries
 from jaxdist.sites.folder.shared_folder import Shared
@@ -73,7 +74,7 @@ def test_a_site_whose_partner_has_crashed_saves_and_resumes_with_it(tmp_path, sa
         partial(train, tmp_path, 0, {saved_step - 2: await_partner}),
         partial(train, tmp_path, 1, crash),
     )
-    with pytest.raises(jd.Refused, match="min_sites=2, and site 1 did not come"):
+    with pytest.raises(SitesMissing, match="min_sites=2, and site 1 did not come"):
         train(tmp_path, 0, deadline_seconds=0)
     stored = StoredRun.read(tmp_path / "0")
     assert stored.saved_step == saved_step
@@ -107,7 +108,7 @@ def test_a_training_of_an_earlier_release_keeps_its_minimum(tmp_path):
 
 def test_the_inputs_are_not_encoded_without_the_summary_of_a_needed_site(tmp_path):
     joint = jd.Joint(tmp_path, site=0, sites=2, deadline_seconds=0)
-    with pytest.raises(jd.Refused, match="min_sites=2, and site 1 did not come"):
+    with pytest.raises(SitesMissing, match="min_sites=2, and site 1 did not come"):
         summaries.Exchange(Shared(tmp_path), joint, min_sites=2).run_stage("columns", [])
 
 
@@ -151,7 +152,7 @@ def test_sites_with_and_without_privacy_meet_only_on_purpose(tmp_path, is_first_
 
 @pytest.mark.medium
 def test_a_site_without_privacy_sends_no_update_before_the_others_have_joined(tmp_path):
-    with pytest.raises(jd.Refused, match="site 1 did not come .* has sent no update"):
+    with pytest.raises(SitesMissing, match="site 1 did not come .* has sent no update"):
         train(tmp_path, 0, deadline_seconds=0)
     assert not (tmp_path / "joint/messages").exists()
     assert StoredRun.read(tmp_path / "0").saved_step == PERIOD

@@ -145,3 +145,20 @@ def test_a_site_that_waits_for_one_site_is_told_that_another_has_no_budget():
         site.start()
     (waiting,) = (line for _, _, line in world.run(60).lines if "waiting for site 2" in line)
     assert waiting.endswith("the privacy budget of site 1 is spent")
+
+
+@pytest.mark.parametrize("missing_steps", [PERIOD, 2 * PERIOD])
+@pytest.mark.parametrize("delay", [0, 2])
+def test_a_budget_that_lacks_only_the_last_round_stops_nobody(missing_steps, delay):
+    config = ProtocolConfig(0, 2, PERIOD, 6 * PERIOD, min_sites=2, delay=delay)
+    world = World(config, kind=PrivateSite)
+    world.sites[1].limit -= missing_steps
+    for site in world.sites:
+        site.start()
+    sites = world.run(3000).sites
+    if missing_steps > PERIOD:
+        assert not any(x.result for x in sites)
+        return
+    assert [x.result.step for x in sites] == [config.steps] * 2
+    assert sites[0].result.outer == sites[1].result.outer
+    assert not any("fewer sites than" in line for _, _, line in world.lines)

@@ -64,7 +64,10 @@ def render_script(scheduler: str, command: Sequence[str], user_options: Mapping[
 
     job = _make_job(user_options)
     _check_job(scheduler, job, user_options)
-    return SCHEDULERS[scheduler].render_script(command, job)
+    script = SCHEDULERS[scheduler].render_script(command, job)
+    if scheduler == "gke-jobset" and not children.is_script(command):
+        _check_workdir_of_pods(find_option(command, "--workdir"), user_options.get("volume", ()))
+    return script
 
 
 def _make_job(user_options: Mapping[str, Any]) -> JobSpec:
@@ -144,11 +147,11 @@ def list_remarks(
     if "image" in supported_options and "image" not in user_options:
         yield "the pods have no image: write --image with one that has jaxdist and your files"
 
-    if not children.is_script(command):
-        yield from _list_workdir_warnings(
-            scheduler, find_option(command, "--workdir"), user_options.get("volume", ())
-        )
-    elif "max_restarts" in supported_options and "max_restarts" not in user_options:
+    if (
+        children.is_script(command)
+        and "max_restarts" in supported_options
+        and "max_restarts" not in user_options
+    ):
         yield "the script is not restarted: if it resumes from its checkpoints, write --max-restarts 3"
 
     arguments = ["jaxdist", "launch", "--on", scheduler, "--dry-run"]
@@ -159,15 +162,17 @@ def list_remarks(
     yield f"to submit it: {shlex.join(arguments)} | {SCHEDULERS[scheduler].SUBMIT}"
 
 
-def _list_workdir_warnings(scheduler: str, workdir: str, volumes: Sequence[str]) -> Iterator[str]:
+def _check_workdir_of_pods(workdir: str, volumes: Sequence[str]) -> None:
     mount, is_read_only = pod_options.find_mount(workdir, volumes)
     if is_read_only:
-        yield f"--workdir {workdir}: the volume at {mount} is read-only: remove its :ro, or choose another"
+        raise Refused(
+            f"--workdir {workdir}: the volume at {mount} is read-only: remove its :ro, or choose another"
+        )
 
     scheme, separator, _ = workdir.partition("://")
     is_local = not separator or scheme in ("file", "local", "memory")
-    if scheduler == "gke-jobset" and is_local and not mount:
-        yield (
+    if is_local and not mount:
+        raise Refused(
             f"--workdir {workdir or 'runs/CONFIG'}: pods share no disk, and lose their files when they end: "
             "mount a volume there with --volume CLAIM:/PATH, or write --workdir gs://BUCKET/run"
         )

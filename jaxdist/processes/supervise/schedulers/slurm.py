@@ -20,6 +20,7 @@ from jaxdist.processes.supervise.schedulers.job import (
 SCRIPT = Path(__file__).with_suffix(".sh")
 USES = ("name", "processes", "max_restarts", "min", "max")
 USES += ("gpus_per_node", "cpus_per_task", "mem", "time", "partition", "account")
+RESUMES = f'[ "$code" != {protocol.RESTART} ] || count=0  # It has saved, as at a time limit.'
 SUBMIT = "sbatch"
 MIN_MINUTES = 5  # SLURM stops a run two to three minutes before its time limit.
 
@@ -30,7 +31,8 @@ def render_script(command: Sequence[str], job: JobSpec) -> str:
     SLURM itself requeues the job if a node fails. If a task fails, `srun --kill-on-bad-exit` ends all tasks,
     and the script requeues the job. Like `jaxdist launch`, it limits only the failures in a row without a new
     checkpoint, so that a long run can be requeued after any number of time limits. It keeps the count in a
-    file next to the job's output. The checkpoints of a user's script are unknown: each requeue counts.
+    file next to the job's output. The checkpoints of a user's script are unknown, so each failure counts,
+    but not the exit code 75, with which it says that it has saved.
 
     `srun` returns the highest exit code of all tasks. If a task refused to continue, for example because the
     disk is full, its code is in the run folder, and the script ends the job with that code. A run in object
@@ -78,6 +80,7 @@ def render_script(command: Sequence[str], job: JobSpec) -> str:
         ),
         "variables": "\n".join(_list_exports(job)),
         "of_run": "",
+        "resumes": RESUMES if is_script and job.max_restarts else "",
         "restarter": protocol.RESTARTER,
         "status": shlex.join(["jaxdist", "status", workdir, "--json"]),
         "make_folder": make_folder,

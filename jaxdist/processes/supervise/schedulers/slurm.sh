@@ -18,6 +18,7 @@ code=$?
 failures="slurm-$SLURM_JOB_ID.failures"
 count=$(($(cat "$failures" 2>/dev/null || echo 0) + 1))
 @of_run@[ "$(saved)" = "$before" ] || count=0
+@resumes@
 # Done, or refused: a restart would not help.
 case "$code" in @final@) count=end ;; esac
 @of_run@for file in @refused@*; do
