@@ -1,6 +1,7 @@
 """Gives the noise of DP-FedAvg a secret outside of any program, which is cached and compared on a resume."""
 
 import jax
+from jax.core import Tracer
 
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.local_updates import privacy
@@ -21,7 +22,7 @@ def fill_secret(state: State) -> State:
     def make_key(blank: jax.Array) -> jax.Array:
         words = coordinator.broadcast_json("noise secret", privacy.draw_secret())
         key = privacy.wrap_secret(words)
-        return key if isinstance(blank, jax.core.Tracer) else put_global(key, blank.sharding)
+        return key if isinstance(blank, Tracer) else put_global(key, blank.sharding)
 
     return state._replace(shared=privacy.replace_secret(state.shared, make_key))
 

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 
 from jaxdist.algorithms.base import check_optimizer
@@ -239,7 +238,7 @@ def draw_secret() -> list[int]:
 
 def wrap_secret(words: list[int]) -> jax.Array:
     """The key that has these words."""
-    return jax.random.wrap_key_data(np.array(words, np.uint32), impl=keys.IMPL)
+    return jax.random.wrap_key_data(jnp.array(words, jnp.uint32), impl=keys.IMPL)
 
 
 def replace_secret(state: PyTree, make_key: Callable[[jax.Array], jax.Array]) -> PyTree:
