@@ -1,10 +1,14 @@
 """Checks whether several sites can train an experiment together; see `jd.Joint`."""
 
+import jax
+
 from jaxdist.algorithms.base import Algorithm, OuterStep
 from jaxdist.algorithms.decentralized.topology_checks import check_doubly_stochastic
+from jaxdist.algorithms.optax_tools.pruning import Interval
 from jaxdist.errors import Refused
 from jaxdist.sites.settings import Joint
 from jaxdist.topology import Topology
+from jaxdist.type_aliases import PyTree
 from jaxdist.utils.arguments import suggest_multiples
 from jaxdist.utils.policies import ALL_BY_DEFAULT, Identity
 
@@ -184,6 +188,24 @@ def list_warnings(joint: Joint, algorithm: Algorithm) -> list[str]:
             f"jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
         )
     return warnings
+
+
+def describe_other_masks(joint: Joint, algorithm: Algorithm, state: PyTree) -> str:
+    """The error for sites that would prune different weights; empty if they choose from the common model."""
+    outer = algorithm.outer_step
+    assert outer is not None, "see check_joint"
+    nodes = jax.tree.leaves(state, lambda x: isinstance(x, Interval))
+    intervals = [x.steps for x in nodes if isinstance(x, Interval)]
+    if joint.sites == 1 or not intervals:
+        return ""
+    problem = "the sites would prune different weights, and end with different models"
+    if outer.fragments or joint.topology is not None or not joint.is_lockstep:
+        return f"{problem}; leave out jd.pruning, or else fragments, topology, quorum and round_seconds"
+    other = [steps for steps in intervals if steps % outer.period]
+    if not other:
+        return ""
+    every = max(round(other[0] / outer.period), 1) * outer.period
+    return f"{problem}, because every={other[0]} is no multiple of the period; write every={every}"
 
 
 def _check_topology(joint: Joint, topology: Topology, algorithm: Algorithm) -> None:

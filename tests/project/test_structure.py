@@ -193,7 +193,7 @@ def plain_names_and_classes(path: str, source: str) -> list[str]:
         if isinstance(node, ast.ClassDef):
             for base in map(name_of, node.bases):
                 if base not in allowed and not re.search(
-                    r"(Error|Exception|Warning|^Refused)$", base
+                    r"(Error|Exception|Warning|^Refused|^Interrupted)$", base
                 ):
                     wrong.append(
                         f"{path}:{node.lineno}: class {node.name} inherits from {base}: write a "

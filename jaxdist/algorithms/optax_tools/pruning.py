@@ -5,6 +5,7 @@ arXiv:1506.02626
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import jax
@@ -21,6 +22,14 @@ from jaxdist.worker.layout import MAX_LENGTH
 __all__ = ["PrunedState", "magnitude", "structured"]
 
 
+@jax.tree_util.register_static
+@dataclass(frozen=True)
+class Interval:
+    """A number of steps. It is part of a state, but holds no arrays."""
+
+    steps: int
+
+
 class PrunedState(NamedTuple):
     """The state of an optimizer that prunes.
 
@@ -29,12 +38,14 @@ class PrunedState(NamedTuple):
       kept: bool, shaped like the parameters: which weights are not pruned.
       inner: the state of the optimizer.
       groups: the pattern of `structured`. None means any weights may be pruned.
+      interval: the steps between two choices, for the checks of `jd.Joint`.
     """
 
     step: jax.Array
     kept: PyTree
     inner: PyTree
     groups: pruning_masks.Groups | None = None
+    interval: Interval | None = None
 
 
 def magnitude(
@@ -153,7 +164,7 @@ def _make_pruning_optimizer(
 
     def init(params: Params) -> Any:
         masks = jax.tree.map(lambda x: jnp.ones_like(x, bool), params)
-        return PrunedState(jnp.int32(0), masks, inner.init(params), groups)
+        return PrunedState(jnp.int32(0), masks, inner.init(params), groups, Interval(every))
 
     def update(
         updates: PyTree, state: Any, params: Params | None = None, **extra_args: Any
@@ -171,6 +182,6 @@ def _make_pruning_optimizer(
         updates = jax.tree.map(lambda g, mask: jnp.where(mask, g, 0), updates, masks)
         u, inner_state = extended.update(updates, state.inner, params, **extra_args)
         u = jax.tree.map(lambda u, x, mask: jnp.where(mask, u, -x), u, params, masks)
-        return u, PrunedState(state.step + 1, masks, inner_state, groups)
+        return u, state._replace(step=state.step + 1, kept=masks, inner=inner_state)
 
     return optax.GradientTransformationExtraArgs(init, update)

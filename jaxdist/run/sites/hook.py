@@ -198,6 +198,9 @@ class SiteHook:
         """Rejects new sites that would not end with the same, correct model. Stored ones only warn."""
         problems = checks.list_warnings(self._joint, run.experiment.algorithm)
         problems.append(describe_local_counts(run))
+        problems.append(
+            checks.describe_other_masks(self._joint, run.experiment.algorithm, run.state)
+        )
         for problem in filter(None, problems):
             if run.origin != "checkpoint" and self._joint.continue_at is None:
                 raise Refused(problem)

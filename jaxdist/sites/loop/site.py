@@ -57,7 +57,6 @@ from jaxdist.storage.run_files import SITE_FILES
 from jaxdist.type_aliases import Log, Params
 from jaxdist.utils import terminal
 from jaxdist.utils.arguments import check_count, check_period, log_nothing, log_of
-from jaxdist.utils.result_warnings import route_warnings
 
 
 class Site:
@@ -78,8 +77,8 @@ class Site:
         `optax.identity()`, because the loop takes the local steps.
       steps: the steps of the whole training, a multiple of the period.
       workdir: a private folder of this site, for the initial model and the residual of error feedback.
-        With None, the former is stored in the shared folder, and a restart loses the latter. A site needs
-        one to sign, and for a later `continue_from` of `jd.Joint`.
+        With None, the former is stored in the shared folder. A site needs one for error feedback, to sign,
+        and for a later `continue_from` of `jd.Joint`.
       mutable: the arrays that hold statistics instead of weights, as in `jd.execute`. The sites average
         those of a floating-point type. Flax's batch statistics need not be named.
       frozen: the arrays that never change, as in `jd.execute`. They are compared once, and never sent.
@@ -93,6 +92,9 @@ class Site:
         when it rejoins, at each exchange and while it waits. The site then closes, and the iteration ends.
       keep_outer_states: how many outer states the `workdir` keeps, from which another training can continue.
         One is written in the background every `snapshot_periods` periods, after a `stop`, and at the end.
+      catch_up: whether a start at step 0 continues a training to which this site has contributed already, as
+        after a kill before its first checkpoint. The site cannot see whether the loop was edited since, so
+        with False such a start is rejected.
 
     Attributes:
       step: the number of steps that the model has taken, including skipped ones.
@@ -132,6 +134,7 @@ class Site:
         verbose: bool = True,
         stop: Callable[[], bool] | None = None,
         keep_outer_states: int = 2,
+        catch_up: bool = False,
     ) -> None:
         if stop is not None and not callable(stop):
             raise Refused(f"stop={stop!r}: expected a function; write stop=event.is_set")
@@ -147,6 +150,7 @@ class Site:
 
         self._joint = joint
         self._stop = stop
+        self._catch_up = catch_up
         self._meaning = abbreviate_meaning(meaning or {})
         self._algorithm = algorithm._replace(
             init=lambda params: outer.start(algorithm.init(params)),
@@ -156,6 +160,11 @@ class Site:
         every = check_count("snapshot_periods", snapshot_periods) * outer.period
         config = protocol_config.make_config(joint, outer, steps=steps, save_every=every)
         self._config = config._replace(saves_outer=False)
+        if config.has_feedback and workdir is None:
+            raise Refused(
+                "error feedback needs a private folder, or a restart would lose its residual; write "
+                f'jd.Site(..., workdir="runs/site{joint.site}")'
+            )
         self._untrained = roles.make_untrained(mutable, frozen, average=False)
         self._workdir = None if workdir is None else paths.folder(workdir)
         self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
@@ -200,7 +209,7 @@ class Site:
         Raises:
           Refused: the folder is missing, the key is wrong, another process has this site's number, the
             other sites have another model or another outer step, the checkpoint belongs to another
-            training, or this site has finished the training and starts again at step 0.
+            training, or this site has sent updates and starts again at step 0.
         """
         if self._state is not None:
             raise Refused("this site has joined already: after a step, write site.sync(model)")
@@ -497,7 +506,7 @@ class Site:
         )  # Only now is the training sure to have a name.
         self._training = checkpoint_state.identify_training(shared)
         self._check_earlier_starts(shared, checkpoint)
-        self._report_setup(model, shapes, checkpoint.step)
+        self._report_setup(model, shapes)
 
         # The frozen arrays have been compared, and from now on only the loop holds them.
         self._frozen = input_checks.sketch_frozen(model, self._untrained)
@@ -537,19 +546,15 @@ class Site:
     def _check_earlier_starts(self, shared: Shared, checkpoint: restart.LoopCheckpoint) -> None:
         """Compares this start with what earlier ones have left in the shared folder and in the workdir."""
         site = self._joint.site
-        check = restart.check_checkpoint(self._config, checkpoint, route_warnings(self._log))
+        check = restart.check_checkpoint(self._config, checkpoint, may_catch_up=self._catch_up)
         on_first_process(lambda: None, partial(Transport(shared, site).run, check))
         if self._workdir is not None and (shared.signer or self._config.has_feedback):
             on_first_process(lambda: None, partial(input_checks.claim_workdir, self._workdir, site))
 
-    def _report_setup(self, model: Any, shapes: Params, step: int) -> None:
+    def _report_setup(self, model: Any, shapes: Params) -> None:
         input_checks.report_roles(model, self._untrained, self._log)
         for warning in checks.list_warnings(self._joint, self._algorithm):
             warn_in_first_process(warning)
-        if step and self._config.has_feedback and self._workdir is None:
-            warn_in_first_process(
-                "the residual of error feedback is lost; to keep it, write jd.Site(..., workdir=...)"
-            )
         input_checks.warn_of_half_precision(shapes)
 
     def _start_exchange(

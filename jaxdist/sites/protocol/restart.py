@@ -11,8 +11,6 @@ from jaxdist.sites.protocol import polling, requests
 from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.protocol.records import Header
 from jaxdist.sites.protocol.requests import MESSAGES, Procedure
-from jaxdist.type_aliases import Log
-from jaxdist.utils.result_warnings import WarningMessage
 
 NEW_TRAINING_ADVICE = (
     "give all sites a copy of the newest model of one, and join with it "
@@ -42,7 +40,7 @@ class Action(enum.Enum):
 
 
 def check_checkpoint(
-    config: ProtocolConfig, checkpoint: LoopCheckpoint, log: Log
+    config: ProtocolConfig, checkpoint: LoopCheckpoint, *, may_catch_up: bool
 ) -> Procedure[None]:
     """Rejects a start that would return an earlier training's model, or discard all of this one."""
     number, record = yield from polling.read_newest_round()
@@ -63,13 +61,11 @@ def check_checkpoint(
         )
     has_counted = bool(record.totals) and record.totals[config.site].rounds > 0
     next_header = yield requests.Read(MESSAGES, number + 1, config.site)
-    if has_counted or isinstance(next_header, Header):
-        log(
-            WarningMessage(
-                f"site {config.site} joins at step {config.first_step}, but {config.folder} has updates from "
-                "an earlier start of it, which stay in the model; if the data or the optimizer have changed, "
-                f"{NEW_FOLDERS_ADVICE}"
-            )
+    if (has_counted or isinstance(next_header, Header)) and not may_catch_up:
+        raise Refused(
+            f"site {config.site} joins at step {config.first_step}, but {config.folder} has updates from an "
+            f"earlier start of it, which would stay in the model: to train again, {NEW_FOLDERS_ADVICE}; if "
+            "the loop and its data are unchanged, write jd.Site(..., catch_up=True)"
         )
 
 

@@ -53,10 +53,11 @@ def test_a_second_training_in_a_finished_folder_is_rejected(tmp_path, has_workdi
         assert train(make_site(tmp_path / "shared", workdir=workdir), step=8)["a"][0] == 4
 
 
-def test_a_second_start_without_a_checkpoint_warns_of_the_earlier_updates(tmp_path):
+def test_a_second_start_without_a_checkpoint_continues_only_on_request(tmp_path):
     train_until(tmp_path, 4)
-    with pytest.warns(jd.ResultWarning, match="has updates from an earlier start"):
-        assert train(make_site(tmp_path), [3] * 8)["a"][0] == 2 + 6
+    with pytest.raises(jd.Refused, match="has updates from an earlier start"):
+        train(make_site(tmp_path), [3] * 8)
+    assert train(make_site(tmp_path, catch_up=True), [3] * 8)["a"][0] == 2 + 6
 
 
 def test_the_state_ties_a_checkpoint_to_its_training(tmp_path):
@@ -160,7 +161,9 @@ def test_the_residual_follows_a_message_that_counts_while_its_loop_is_away(tmp_p
             state=site.state,
         )
 
-    final, _ = together(resume, lambda: train(make_site(folder, 1, **options), [0] * 8))
+    final, _ = together(
+        resume, lambda: train(make_site(folder, 1, workdir=tmp_path / "theirs", **options), [0] * 8)
+    )
     assert final["a"].tolist() == [18 / 4, 16 / 4]
 
 

@@ -130,7 +130,6 @@ def test_a_loop_rejoins_a_sealed_run_and_stops_early_with_it(tmp_path):
 @pytest.mark.parametrize(
     ("dies_at", "step", "resumed"), [(1, 1, 1), (3, 3, 3), (4, 4, 4), (5, 0, 4), (69, 3, 68)]
 )
-@pytest.mark.filterwarnings("ignore:site 0 joins at step 0")
 def test_a_training_resumes_after_all_its_sites_were_killed(tmp_path, dies_at, step, resumed):
     saved = {}
     steps = dies_at // 2 * 2 + 4
@@ -138,7 +137,7 @@ def test_a_training_resumes_after_all_its_sites_were_killed(tmp_path, dies_at, s
     # The cases have no round yet, rounds that can be replayed, or only a snapshot to start from.
     assert (tmp_path / "members" / "1").exists() == (1 < dies_at < 69)
     saved = {step: saved.get(step)}
-    params = loop(site_in(tmp_path, steps=steps), saved=saved, step=step)
+    params = loop(site_in(tmp_path, steps=steps, catch_up=True), saved=saved, step=step)
     assert [*saved][1:] == [*range(resumed + 1, steps + 1)]
     np.testing.assert_allclose(params["a"], reference(steps), rtol=1e-5)
     assert not [x for x in tmp_path.glob("initial/**/*") if x.is_file()]
@@ -150,7 +149,7 @@ def test_a_private_folder_keeps_the_residual_and_the_initial_model(tmp_path):
     saved = {}
     loop(site(), saved=saved, dies_at=5)
     assert not (tmp_path / "shared" / "initial").exists()
-    unbroken = loop(site_in(tmp_path / "other", joint=joint))
+    unbroken = loop(site_in(tmp_path / "other", joint=joint, workdir=tmp_path / "own"))
     np.testing.assert_allclose(loop(site(), saved=saved, step=3)["a"], unbroken["a"], rtol=1e-6)
 
 
@@ -294,9 +293,13 @@ def test_a_site_that_differs_is_rejected_in_one_line(tmp_path):
             make().join(params, step=step)
         assert "\n" not in str(error.value)
     assert not (tmp_path / "disk").exists()
+    with pytest.raises(jd.Refused, match=r"joins at step 0.*catch_up=True"):
+        site().join(START)
+    feedback = {"compressor": jd.compress.error_feedback(jd.compress.int8())}
+    with pytest.raises(jd.Refused, match=r"would lose its residual; write .*workdir="):
+        site_in(tmp_path / "other", joint=feedback)
     with (
-        site(stop=lambda: True) as last,
-        pytest.warns(jd.ResultWarning, match="joins at step 0"),
+        site(stop=lambda: True, catch_up=True) as last,
         pytest.warns(jd.ResultWarning, match="continues at step 2 instead of 0, but any schedules"),
     ):
         last.join(START)

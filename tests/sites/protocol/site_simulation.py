@@ -237,7 +237,9 @@ class Site:
         rounds = saved.position.taken if self.saves_state else None
         checkpoint = restart.LoopCheckpoint(saved.step, rounds)
         try:
-            yield from self._carry_out(restart.check_checkpoint(config, checkpoint, self._log))
+            yield from self._carry_out(
+                restart.check_checkpoint(config, checkpoint, may_catch_up=True)
+            )
         except Refused as error:
             if "to get the final model" not in str(error):
                 raise

@@ -286,15 +286,18 @@ def test_a_folder_without_its_rounds_is_rejected():
     procedures = [
         make_member(site, lost).join(0),
         recovery.Recovery(config, lost, 0, 0, site._log, False).run(),
-        restart.check_checkpoint(config, restart.LoopCheckpoint(PERIOD, 1), site._log),
-        restart.check_checkpoint(config, restart.LoopCheckpoint(PERIOD + 1), site._log),
+        restart.check_checkpoint(config, restart.LoopCheckpoint(PERIOD, 1), may_catch_up=False),
+        restart.check_checkpoint(config, restart.LoopCheckpoint(PERIOD + 1), may_catch_up=False),
     ]
     for procedure in procedures:
         with pytest.raises(Refused, match="has no round|has lost (its|their) rounds"):
             carry_out(site, procedure)
 
     timed = config._replace(round_seconds=6.0)
-    carry_out(site, restart.check_checkpoint(timed, restart.LoopCheckpoint(PERIOD + 1), site._log))
+    carry_out(
+        site,
+        restart.check_checkpoint(timed, restart.LoopCheckpoint(PERIOD + 1), may_catch_up=False),
+    )
 
 
 def make_first_site():
