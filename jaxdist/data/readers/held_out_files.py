@@ -36,7 +36,7 @@ def find_test_splits(paths: Sequence[str], named: Collection[str] = ()) -> set[s
 
     Args:
       paths: all files that were found for training.
-      named: those of them that the user has chosen, and that are trained on whatever their names are.
+      named: those of them that were chosen in a folder, and that are trained on whatever their names are.
     """
     if len(paths) < 2:
         return set()
@@ -56,13 +56,27 @@ def find_test_splits(paths: Sequence[str], named: Collection[str] = ()) -> set[s
     return set(held_out)
 
 
+def check_doubtful_names(paths: Sequence[str]) -> None:
+    """Rejects one of several tables whose name may mean test data, as that of loans_test.csv does."""
+    if len(paths) < 2:
+        return
+    root = os.path.commonpath([*map(os.path.abspath, paths)])
+    names = [os.path.relpath(path, root) for path in paths]
+    doubtful = [name for name in names if is_held_out(name)]
+    if 0 < len(doubtful) < len(names):
+        raise Refused(
+            f"{list_names(doubtful, 3)} is named like test data, which must not be trained on: write "
+            "test=... for it, or rename it if it is training data"
+        )
+
+
 def warn_of_test_splits(names: Sequence[str]) -> None:
     """Names the test splits that are left out, if there are any."""
     if not names:
         return
     warn(
         f"files that are named like test or validation data are not trained on: {list_names(names, 5)}; "
-        "if you mean to train on them, name them"
+        "if you mean to train on them, rename them"
     )
 
 

@@ -72,7 +72,7 @@ def read(
       sheet: the sheet of workbooks. None takes the one that has these columns.
       is_test: whether to take the test split of a folder, and not the training split.
       test_files: if the tables are for training, the real paths of the test files. These are left out, and
-        so are the files of a folder or a pattern that are named like a test split.
+        so are those of several files that are named like a test split.
       optional: further columns to take from folders such as `year=2024` anywhere in the path of a file.
       keep_empty_rows: whether a table in memory keeps its rows without any value, so that results line up.
 
@@ -94,7 +94,7 @@ def read(
         if are_paths:
             matches = find_files(sources, select=select)
             if test_files is not None:
-                matches = _drop_test_files(matches, _resolve_paths(files), test_files)
+                matches = _drop_test_files(matches, test_files)
             sheets += _read_matches(
                 matches, wanted, optional=optional, encoding=encoding, sheet=sheet
             )
@@ -106,19 +106,15 @@ def read(
     ]
 
 
-def _resolve_paths(files: Any) -> set[str]:
-    """The real paths that an argument of `read` names itself, without searching folders and patterns."""
-    return {os.path.realpath(os.path.expanduser(x)) for x in _flatten(files) if _is_path(x)}
-
-
-def _drop_test_files(
-    matches: list[Match], named: Collection[str], test_files: Collection[str]
-) -> list[Match]:
+def _drop_test_files(matches: list[Match], test_files: Collection[str]) -> list[Match]:
+    """A shell expands a pattern to names, so a file that is named is no more meant than one that matches."""
     is_untested = held_out_files.mark_untested([match.path for match in matches], test_files)
     matches = list(itertools.compress(matches, is_untested))
-    chosen = {x.path for x in matches if os.path.realpath(x.path) in named}
-    splits = held_out_files.find_test_splits([match.path for match in matches], chosen)
-    return [match for match in matches if match.path not in splits]
+    splits = held_out_files.find_test_splits([match.path for match in matches])
+    matches = [match for match in matches if match.path not in splits]
+    if not test_files:  # Otherwise the user has said which files are the test data.
+        held_out_files.check_doubtful_names([match.path for match in matches])
+    return matches
 
 
 def _drop_empty_files(sheets: list[Sheet]) -> list[Sheet]:

@@ -302,7 +302,7 @@ def _numbers(
             f"{_first(cells, odd, place)}: {name} holds {cells.texts[odd]!r}, and elsewhere numbers such as "
             f"{next(x.comma if x.point is None else x.point for x in read if x and x.unit == usual):g}: "
             f"write missing=[{cells.texts[odd]!r}] if it marks a missing value"
-            + f", or categories=[{name!r}]"
+            + f", or categories=[{name!r}], or drop=[{name!r}]"
             * (not is_label)
         ),
     )

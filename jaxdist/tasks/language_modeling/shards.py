@@ -9,7 +9,7 @@ import numpy as np
 
 from jaxdist.data.readers.held_out_files import find_test_splits
 from jaxdist.errors import Refused
-from jaxdist.storage import paths, transfers
+from jaxdist.storage import transfers
 from jaxdist.tasks.language_modeling import remote_shards, shard_formats
 from jaxdist.tasks.language_modeling.file_split import FileSpans
 from jaxdist.tasks.language_modeling.remote_shards import REQUESTS_AT_ONCE, RemoteFile, RemoteTokens
@@ -59,8 +59,7 @@ def opened(
     if urls := remote_shards.list_urls(files):
         remote_files = remote_shards.find_files(urls)
         if is_trained:
-            named = {str(paths.folder(url)) for url in urls}
-            test_splits = find_test_splits([str(x.path) for x in remote_files], named)
+            test_splits = find_test_splits([str(x.path) for x in remote_files])
             remote_files = [x for x in remote_files if str(x.path) not in test_splits]
         return _open_remote(remote_files, vocabulary)
 

@@ -18,7 +18,6 @@ from jaxdist.data.readers.file_search import SIDE_FILE, find_files, list_names
 from jaxdist.data.readers.held_out_files import PLAIN_SPLIT, find_test_splits, is_held_out
 from jaxdist.data.readers.records import Record
 from jaxdist.errors import Refused
-from jaxdist.storage import home
 from jaxdist.tasks.language_modeling.tfds_texts import TfdsSplit
 from jaxdist.type_aliases import StrPath
 from jaxdist.utils import terminal
@@ -114,7 +113,7 @@ def find(given: Any, *, option: str = "file", is_trained: bool = True) -> Source
             'more paths, or for texts a sequence of dicts, such as dataset["train"]'
         )
     remarks: list[str] = []
-    chosen_files = {home.expand_home(os.fspath(path)) for path in named}
+    chosen_files: set[Path] = set()
 
     def select(folder: Path, names: list[str]) -> list[str]:
         selected = _select_split(folder, sorted(names), option)

@@ -215,8 +215,7 @@ def _aligned(
     """Reads parallel text files with one text per line."""
     by_language: dict[str, list[str]] = {}
     matches = find_files(paths)
-    named = {str(home.expand_home(path)) for path in paths}
-    test_splits = find_test_splits([match.path for match in matches], named)
+    test_splits = find_test_splits([match.path for match in matches])
     for match in (x for x in matches if x.path not in test_splits):
         by_language.setdefault(strip_compression(match.name).suffix[1:], []).append(match.path)
 

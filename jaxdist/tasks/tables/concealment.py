@@ -1,13 +1,19 @@
-"""Keeps the texts that the user has not declared out of the summaries that leave a site or a process."""
+"""Keeps undeclared texts, and the values of single persons, out of what leaves a site or a process."""
 
 import hashlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from jaxdist.data.readers.cells import Kind
+import numpy as np
+
+from jaxdist.data.readers.cells import Cells, Kind
 from jaxdist.data.readers.sheet import finder
+from jaxdist.data.readers.type_inference import MANY
 
 CHECKSUM = "(checksum "
+# A site shares no statistic of fewer training rows than this, because a mean could reveal a single row, and a
+# string could be a person's name.
+FEWEST = 5
 
 
 def describe_undeclared(
@@ -46,6 +52,27 @@ def conceal(text: str) -> str:
 def is_concealed(text: str) -> bool:
     """Whether a text is a checksum of `conceal`."""
     return text.startswith(CHECKSUM)
+
+
+def conceal_rare_classes(label: Mapping[str, Any]) -> dict[str, Any]:
+    """The summary of a label without the texts of a few rows, which may be those of one person.
+
+    >>> conceal_rare_classes({"kind": "text", "classes": {"flu": 40, "rabies": 1}})["classes"]
+    {'flu': 40}
+    """
+    if label["kind"] != "text":
+        return dict(label)
+    return {**label, "classes": {x: n for x, n in label["classes"].items() if n >= FEWEST}}
+
+
+def may_be_personal(cells: Cells, rows: np.ndarray) -> bool:
+    """Whether the mean of a column may reveal one person, as a phone number does that few rows repeat."""
+    values = cells.values[rows][~cells.missing()[rows]]
+    if cells.kind not in ("number", "date") or 2 * len(values) > len(rows):
+        return False
+    distinct = np.unique(values)
+    are_grades = np.isin(distinct, np.arange(MANY + 1)).all()
+    return len(distinct) < FEWEST and not are_grades
 
 
 def conceal_files(files: Sequence[Any], *, owner: str, declared: Collection[str]) -> list[Any]:

@@ -9,7 +9,6 @@ import numpy as np
 
 from jaxdist.data.readers import table_files as files
 from jaxdist.data.readers.cells import MISSING, Cells, Kind, from_texts
-from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder, no_column
 from jaxdist.data.readers.totals import without_totals
 from jaxdist.data.readers.type_inference import (
@@ -25,9 +24,15 @@ from jaxdist.errors import Refused
 from jaxdist.tasks.tables import file_checks, fitting, held_out_checks, summary
 from jaxdist.tasks.tables import label as labels
 from jaxdist.tasks.tables.columns import Columns
-from jaxdist.tasks.tables.concealment import conceal, describe_undeclared, is_concealed
+from jaxdist.tasks.tables.concealment import (
+    FEWEST,
+    conceal,
+    describe_undeclared,
+    is_concealed,
+    may_be_personal,
+)
 from jaxdist.tasks.tables.held_out_rows import hold_out_rows
-from jaxdist.tasks.tables.identifiers import is_identifier
+from jaxdist.tasks.tables.identifiers import find_identifiers
 from jaxdist.tasks.tables.joined import (
     Joined,
     common_kinds,
@@ -60,6 +65,7 @@ class Options(NamedTuple):
     encoding: str | None = None
     sheet: str | None = None
     has_other_owners: bool = False
+    numbers: Sequence[str] = ()
 
 
 class Dataset(NamedTuple):
@@ -138,7 +144,11 @@ def load(
     name = finder(sheets[0].columns)(label)
     if name is None:
         raise Refused(f"{label!r} is the label: choose another column for by or drop")
-    joined, common = _joined(sheets, options, exchange, name)
+    if unknown := [x for x in options.numbers if finder(sheets[0].columns)(x) is None]:
+        raise Refused(no_column(sheets[0].name, unknown, [*sheets[0].columns]))
+    coded = _find_numeric_categories(source, sheets[0], name, options)
+    with_coded = options._replace(categories=[*options.categories, *coded])
+    joined, common = _joined(sheets, with_coded, exchange, name)
     cells = joined.columns[name]
     if cells.missing().all():
         raise Refused(f"{name} is empty in all rows; write the name of another column")
@@ -151,9 +161,16 @@ def load(
         held_out_checks.check_rows(joined, name, held_out)
     file_checks.check_hidden_labels(sheets[:for_training], cells, name=name)
     inputs = {column: x for column, x in joined.columns.items() if column != name}
+    identifiers = []
+    if known is None:
+        identifiers = find_identifiers(
+            inputs, drop=options.drop, categories=with_coded.categories, numbers=options.numbers
+        )
     strata = strata_of(cells)
     if held_out is None:
-        held_out = hold_out_rows([*inputs.values()], strata, branches, seed=seed)
+        used = [x for column, x in inputs.items() if column not in identifiers]
+        persons = [inputs[column] for column in identifiers]
+        held_out = hold_out_rows(used, strata, branches, seed=seed, identifiers=persons)
     elif test is not source or sheets[0].path:  # Whoever passes one frame twice wants no split.
         strata = np.where(held_out_checks.mark_tested_rows(joined, held_out), -1, strata)
     mine = shares(branches, strata, held_out, workers=workers, seed=seed)
@@ -161,7 +178,14 @@ def load(
     not_shareable = _describe_undeclared(joined.columns, name, options)
     if is_shared and not_shareable:
         raise Refused(not_shareable)
-    own_summaries = {column: fitting.summary(x, train) for column, x in inputs.items()}
+    own_summaries = {}
+    for column, x in inputs.items():
+        if column in identifiers:
+            own_summaries[column] = fitting.empty_summary(x, train) | {summary.IDENTIFIER: True}
+        elif options.has_other_owners and may_be_personal(x, train):
+            own_summaries[column] = fitting.empty_summary(x, train)
+        else:
+            own_summaries[column] = fitting.summary(x, train)
     sites = exchange(
         COLUMNS,
         {
@@ -178,13 +202,21 @@ def load(
         return loaded._replace(not_shareable=not_shareable)
     predicted = labels.label(name, common.units.get(name, ""), [site["label"] for site in sites])
     columns, notes = _fitted(sites, common, options)
-    notes += _note_numeric_categories(source, columns, options)
     if without := int(cells.missing().sum()):
         notes.append(f"rows without {name} are left out: {without:,}")
     targets = labels.targets(cells, predicted)
-    if (
-        predicted.classes and (unknown := train[targets[train] < 0]).size
-    ):  # This is a site that joins later.
+    unknown = train[targets[train] < 0] if predicted.classes else train[:0]
+    if unknown.size and cells.kind == "text" and np.bincount(cells.values[unknown]).max() < FEWEST:
+        # The names of these classes have stayed at this site.
+        mine = mine._replace(train=[rows[targets[rows] >= 0] for rows in mine.train])
+        notes.append(
+            f"rows of classes that are too rare to leave a site are left out: {unknown.size:,}"
+        )
+        if not all(map(len, mine.train)):
+            raise Refused(
+                f"a worker has only classes of {name} with fewer than five rows; give it more"
+            )
+    elif unknown.size:  # This is a site that joins later.
         raise Refused(
             f"{joined.place(int(unknown[0]))}: {name} is none of the classes of the sites that began the "
             f"training, {', '.join(predicted.classes)}; start all sites together in a new folder"
@@ -211,7 +243,7 @@ def load(
         mine,
         sites,
         notes,
-        [*lines, *_note_identifiers(columns, inputs, options)],
+        list(lines),
         label_values,
         not_shareable=not_shareable,
         unit_checksums=common.unit_checksums,
@@ -225,39 +257,18 @@ def _describe_undeclared(columns: Mapping[str, Cells], label: str, options: Opti
     return describe_undeclared(names, label=label, drop=options.drop, categories=options.categories)
 
 
-def _note_identifiers(columns: Columns, inputs: Mapping[str, Cells], options: Options) -> list[str]:
-    """A note of the inputs that look like identifiers, unless the user has declared them categories."""
-    declared = finder(options.categories)
-    names = [
-        feature.name
-        for feature in columns.described
-        if declared(feature.name) is None and is_identifier(feature.name, inputs[feature.name])
-    ]
-    if not names:
-        return []
-    return [
-        f"the inputs include what looks like an identifier, {list_names(names, 3)}, from which the model "
-        f"learns nothing about new rows; write drop={[*options.drop, *names]}"
-    ]
-
-
-def _note_numeric_categories(source: Any, columns: Columns, options: Options) -> list[str]:
-    """A note of the inputs that are read as numbers, although pandas has them as unordered categories."""
+def _find_numeric_categories(source: Any, sheet: Sheet, label: str, options: Options) -> list[str]:
+    """The inputs that pandas has as unordered categories of numbers. Two values need only one input."""
     frames = source if isinstance(source, list | tuple) else [source]
     categorical = {
         str(name)
         for frame in frames
         if hasattr(frame, "select_dtypes")
         for name, dtype in frame.select_dtypes("category").dtypes.items()
-        if not dtype.ordered and len(dtype.categories) > 2
+        if not dtype.ordered and len(dtype.categories) > 2 and dtype.categories.dtype.kind in "iuf"
     }
-    names = [x.name for x in columns.described if x.kind == "number" and x.name in categorical]
-    if not names:
-        return []
-    return [
-        f"the data frame has categories in {list_names(names, 3)}, which are read as numbers; write "
-        f"categories={[*options.categories, *names]} to give each category its own input"
-    ]
+    declared = finder([label, *options.categories, *options.numbers])
+    return [name for name in sheet.columns if name in categorical and declared(name) is None]
 
 
 def sheets_of(
@@ -402,6 +413,8 @@ def _fitted(
     features, notes = [], []
     for name in sites[0]["columns"]:
         summaries = [site["columns"][name] for site in sites]
+        if any(summary.IDENTIFIER in x for x in summaries):
+            continue
         feature = fitting.feature(name, common.units.get(name, ""), summaries)
         if feature is not None:
             features.append(feature)

@@ -9,10 +9,8 @@ import numpy as np
 
 from jaxdist.data.readers.cells import Cells, merged
 from jaxdist.tasks.tables.columns import Feature
+from jaxdist.tasks.tables.concealment import FEWEST
 
-# A site shares no statistic of fewer training rows than this, because a mean could reveal a single row, and a
-# string could be a person's name.
-FEWEST = 5
 MOST = 100  # The most categories of a column.
 
 Summary = dict[str, Any]
@@ -35,6 +33,11 @@ def summary(cells: Cells, rows: np.ndarray) -> Summary:
         return {**made, "count": 0, "missing": len(rows), "mean": 0.0, "squares": 0.0}
     mean = float(values.mean())
     return {**made, "mean": mean, "squares": float(np.square(values - mean).sum())}
+
+
+def empty_summary(cells: Cells, rows: np.ndarray) -> Summary:
+    """The summary of a column as if none of these rows had a value."""
+    return summary(cells, rows[:0]) | {"missing": len(rows)}
 
 
 def feature(name: str, unit: str, sites: Sequence[Summary]) -> Feature | None:

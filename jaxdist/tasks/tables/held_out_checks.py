@@ -8,10 +8,12 @@ from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, same_name
 from jaxdist.errors import Refused
 from jaxdist.tasks import copies, overlap
+from jaxdist.tasks.tables.concealment import FEWEST
 from jaxdist.tasks.tables.joined import Joined
 from jaxdist.tasks.tables.label import Label
 from jaxdist.utils.result_warnings import warn
 
+UNKNOWN_SHARE = 0.01  # Of the test rows, fewer may have a class that no training row has.
 USE_LABELS = "give test rows with their labels, or none, so that training rows are held out"
 
 
@@ -66,4 +68,13 @@ def check_targets(joined: Joined, label: Label, targets: np.ndarray, rows: np.nd
         )
         if len(unknown) == len(rows):
             raise Refused(f"{problem}, as if the labels were hidden: {USE_LABELS}")
+        cells = joined.columns[label.name]
+        is_hidden = (cells.values[unknown] == -1).all()
+        if cells.kind == "text":
+            is_hidden = {cells.texts[x] for x in cells.values[unknown]} == {"-1"}
+        if len(unknown) >= max(FEWEST, UNKNOWN_SHARE * len(rows)) and not is_hidden:
+            raise Refused(
+                f"{problem}, and a score without them would be too good: write the classes alike in both "
+                "tables, or leave these rows out"
+            )
         warn(f"{problem}; the evaluation leaves them out")

@@ -7,7 +7,7 @@ import numpy as np
 from jaxdist.data import split
 from jaxdist.data.readers.cells import Cells
 from jaxdist.tasks import copies
-from jaxdist.tasks.tables import fitting
+from jaxdist.tasks.tables.concealment import FEWEST
 from jaxdist.utils.data_choices import keep_held_out
 
 # One row in ONE_IN is held out for testing, but at most about MOST rows per worker.
@@ -18,7 +18,12 @@ RARE_TEXT = -2
 
 
 def hold_out_rows(
-    inputs: Sequence[Cells], strata: np.ndarray, branches: Cells | None, *, seed: int
+    inputs: Sequence[Cells],
+    strata: np.ndarray,
+    branches: Cells | None,
+    *,
+    seed: int,
+    identifiers: Sequence[Cells] = (),
 ) -> np.ndarray:
     """Marks a fifth of each worker's rows, or about 10,000. Rows with equal inputs are on one side.
 
@@ -29,6 +34,7 @@ def hold_out_rows(
       strata: int [rows]. Each stratum is split in the same proportion, and -1 leaves a row out.
       branches: the name of each row's worker, if the workers have names.
       seed: the seed of the split.
+      identifiers: the columns that identify something. The rows of a person are then on one side.
     """
     known = np.flatnonzero(strata >= 0)
     classes = strata[known].astype(np.int64)
@@ -45,7 +51,10 @@ def hold_out_rows(
         return is_chosen
 
     is_test = np.zeros(len(strata), bool)
-    if _has_few_combinations(inputs, known):
+    persons = _find_persons(identifiers, known)
+    if persons is not None:
+        is_test[known] = copies.hold_out_with_copies(persons, classes * len(sizes) + owners, choose)
+    elif _has_few_combinations(inputs, known):
         is_test[known] = choose(np.arange(len(known)))
     else:
         originals = copies.find_equal_rows((_select_seen(x, known) for x in inputs), len(known))
@@ -55,12 +64,23 @@ def hold_out_rows(
     return keep_held_out("held-out rows", int(seed), is_test)
 
 
+def _find_persons(identifiers: Sequence[Cells], rows: np.ndarray) -> np.ndarray | None:
+    """For each row the first with the same value of the finest identifier that repeats; None if none does."""
+    own = np.arange(len(rows))
+    groupings = []
+    for cells in identifiers:
+        _, firsts, groups = np.unique(cells.values[rows], return_index=True, return_inverse=True)
+        groupings.append(np.where(cells.missing()[rows], own, firsts[groups]))
+    repeating = [x for x in groupings if (x != own).any()]
+    return max(repeating, key=lambda x: np.count_nonzero(x == own), default=None)
+
+
 def _select_seen(cells: Cells, rows: np.ndarray) -> np.ndarray:
     """The values as the model sees them, to which all texts that are too rare for a category are equal."""
     values = cells.values[rows]
     if cells.kind != "text":
         return values
-    is_rare = np.bincount(values + 1)[values + 1] < fitting.FEWEST
+    is_rare = np.bincount(values + 1)[values + 1] < FEWEST
     return np.where(is_rare & (values >= 0), RARE_TEXT, values)
 
 

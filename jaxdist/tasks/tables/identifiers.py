@@ -1,44 +1,93 @@
-"""Finds columns that seem to identify a row or a person, from which a model learns nothing that lasts."""
+"""Finds columns that identify a row or a person, from which a model would learn the test labels by heart."""
 
 import re
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
 from jaxdist.data.readers.cells import Cells
+from jaxdist.data.readers.sheet import finder
 from jaxdist.data.readers.type_inference import MANY
+from jaxdist.errors import Refused
+from jaxdist.tasks.tables.concealment import FEWEST
 
-# These words end names such as "PassengerId", "customer_no" and "RowNumber", and begin "id_client".
-LAST_WORDS = {"id", "uuid", "guid", "key", "no", "nr", "number"}
-WHOLE_NAMES = {"index", "idx", "row", "rowid", "userid", "customerid", "patientid", "mrn"}
+# These words end names such as "PassengerId", and the first also begins "id_client".
+ID_WORDS = {"id", "uuid", "guid"}
+# These end "customer_no" and "RowNumber", but also "node_number", which is a count.
+NUMBER_WORDS = {"key", "no", "nr", "number"}
+WHOLE_NAMES = {"idx", "rowid", "userid", "customerid", "patientid", "mrn"}
+WHOLE_NAMES |= {"client", "customer", "individual", "participant", "patient", "person", "user"}
+DOUBTFUL_NAMES = {"index", "row", "subject"}
 WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Za-z][a-z]*|\d+")
 # Fewer rows may well have a different year or age each.
 FEWEST_COUNTED_ROWS = 100
+# A value with fewer rows than this, on average, may be a person with some visits.
+ROWS_OF_CATEGORY = 20
 
 
-def is_identifier(name: str, cells: Cells) -> bool:
-    """Whether a column has many integers or texts and the name of an identifier, or counts the rows.
+def find_identifiers(
+    inputs: Mapping[str, Cells],
+    *,
+    drop: Sequence[str],
+    categories: Sequence[str],
+    numbers: Sequence[str],
+) -> list[str]:
+    """The columns that certainly are identifiers, among those that the user has not declared.
+
+    Raises:
+      Refused: a column may be one.
+    """
+    declared = finder([*categories, *numbers])
+    verdicts = {
+        name: is_identifier(name, x) for name, x in inputs.items() if declared(name) is None
+    }
+    doubtful = [name for name, verdict in verdicts.items() if verdict is None]
+    if not doubtful:
+        return [name for name, verdict in verdicts.items() if verdict]
+
+    fixes = f"drop={[*drop, *doubtful]} to leave that out, or categories={[*categories, *doubtful]} to use it"
+    numeric = [name for name in doubtful if inputs[name].kind == "number"]
+    if numeric:
+        fixes += f", or numbers={[*numbers, *numeric]} for a count or a measurement"
+    raise Refused(
+        f"{', '.join(doubtful)} may identify rows or persons, whose labels a model would learn by heart, so "
+        f"that its test score is too good; write {fixes}"
+    )
+
+
+def is_identifier(name: str, cells: Cells) -> bool | None:
+    """Whether a column of many integers or texts is an identifier; None if only the user can tell.
 
     >>> ages = Cells("number", np.arange(200.0) % 60)
-    >>> is_identifier("age", ages), is_identifier("PatientID", ages)
-    (False, True)
+    >>> [is_identifier(name, ages) for name in ("age", "PatientID", "node_number")]
+    [False, True, None]
     >>> is_identifier("Kunde", Cells("number", 1000 + np.arange(200.0)))
     True
     """
     if cells.kind not in ("number", "text"):
         return False
     values = cells.values[~cells.missing()]
-    distinct = np.unique(values)
+    distinct, counts = np.unique(values, return_counts=True)
     if len(distinct) <= MANY or (distinct != np.round(distinct)).any():
         return False
 
-    if _names_identifier(name):
-        return True
+    has_few_rows = len(values) < ROWS_OF_CATEGORY * len(distinct)
+    is_unique = len(distinct) == len(values)
+    by_name = _names_identifier(name)
+    if by_name or (by_name is None and is_unique):
+        return True if has_few_rows else None  # Many rows may share the number of a store.
+    if cells.kind == "text":
+        # A text that hardly repeats is no category, and so no input.
+        return None if has_few_rows and counts.max() >= FEWEST else False
+
     is_dense = distinct[-1] - distinct[0] < 2 * len(values)
-    counts_rows = len(distinct) == len(values) >= FEWEST_COUNTED_ROWS
-    return cells.kind == "number" and counts_rows and bool(is_dense)
+    if is_unique and is_dense and len(values) >= FEWEST_COUNTED_ROWS:
+        return True
+    return None if by_name is None and has_few_rows else False
 
 
-def _names_identifier(name: str) -> bool:
+def _names_identifier(name: str) -> bool | None:
+    """None if it may also be the name of a count."""
     words = WORD.findall(name)
     if not words:
         return False
@@ -46,4 +95,7 @@ def _names_identifier(name: str) -> bool:
     if words[-1] == "NO" and not re.fullmatch(r"[A-Z][A-Z _-]+NO\.?", name):
         return False
     words = [word.lower() for word in words]
-    return words[-1] in LAST_WORDS or words[0] == "id" or "".join(words) in WHOLE_NAMES
+    whole = "".join(words)
+    if words[-1] in ID_WORDS or words[0] == "id" or whole in WHOLE_NAMES:
+        return True
+    return None if words[-1] in NUMBER_WORDS or whole in DOUBTFUL_NAMES else False

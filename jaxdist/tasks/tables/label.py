@@ -9,6 +9,7 @@ from jaxdist.data.readers.cells import Cells, merged, spelling
 from jaxdist.data.readers.type_inference import MANY
 from jaxdist.errors import Refused
 from jaxdist.tasks.tables import fitting
+from jaxdist.tasks.tables.concealment import FEWEST
 
 
 class Label(NamedTuple):
@@ -98,7 +99,7 @@ def label(name: str, unit: str, sites: Sequence[dict[str, Any]]) -> Label:
     counts = merged(pair for site in sites for pair in (site["classes"] or {}).items())
     rows = sum(counts.values())
     # Numbers that hardly ever repeat are not classes, if there are enough of them for a mean.
-    most = min(MANY, max(2, rows // 2)) if kind == "number" and rows >= fitting.FEWEST else MANY
+    most = min(MANY, max(2, rows // 2)) if kind == "number" and rows >= FEWEST else MANY
     numbers = kind != "text" and (None in [site["classes"] for site in sites] or len(counts) > most)
     if not numbers and (len(counts) < 2 or len(counts) > max(MANY, rows // 5)):
         shown = ", ".join(sorted(counts)[:3]) or "nothing"

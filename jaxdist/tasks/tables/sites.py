@@ -1,15 +1,17 @@
 """The summaries that the sites of `jd.Joint` exchange about their tables, so that all use one encoding."""
 
+import itertools
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from jaxdist import data
 from jaxdist.data.readers.cells import spelling
+from jaxdist.data.readers.sheet import finder
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Site, Task
 from jaxdist.tasks.tables import dataset
-from jaxdist.tasks.tables.concealment import conceal, conceal_files
+from jaxdist.tasks.tables.concealment import conceal, conceal_files, conceal_rare_classes
 from jaxdist.tasks.tables.dataset import COLUMNS, KINDS, Dataset
 from jaxdist.tasks.tables.joined import WORDS
 from jaxdist.tasks.tables.summary import shown
@@ -33,15 +35,26 @@ def before_exchange(name: str, value: Any) -> list[Any]:
 class SiteExchange:
     """A site's exchange with the others. Only the texts of the `declared` columns leave it.
 
+    The first of these is the label.
+
     Attributes:
       notes: what the user should know.
     """
 
-    def __init__(self, site: Site, declared: Collection[str], *, classes_differ: bool) -> None:
+    def __init__(
+        self,
+        site: Site,
+        declared: Sequence[str],
+        *,
+        classes_differ: bool,
+        scales_differ: Sequence[str],
+    ) -> None:
         self.notes: list[str] = []
         self._site = site
         self._declared = declared
+        self._label = declared[0]
         self._classes_differ = classes_differ
+        self._scales_differ = scales_differ
         self._mine: dict[str, Any] = {}
 
     def __call__(self, name: str, value: Any) -> list[Any]:
@@ -52,6 +65,7 @@ class SiteExchange:
         if name == COLUMNS:
             self._mine = value
             value = {key: x for key, x in value.items() if key not in ("names", "test")}
+            value["label"] = conceal_rare_classes(value["label"])
             if not self._may_be_classes(value["label"]) and value["label"]["kind"] != "text":
                 value["label"] = {**value["label"], "classes": None}
         agreed = self._site.exchange(name, value)
@@ -59,8 +73,9 @@ class SiteExchange:
             every = {**agreed, number: value}
             _check_columns(every, number)
             if not self._classes_differ:
-                _check_pairs_of_classes(agreed)
-            self.notes = [*_unknown_texts([*agreed.values()], value), *_mismatches(every)]
+                _check_classes(agreed)
+            _check_scales(every, self._label, self._scales_differ)
+            self.notes = _unknown_texts([*agreed.values()], value)
         return [*agreed.values()]
 
     def _agree_on_kinds(self, files: Sequence[Any]) -> list[Any]:
@@ -137,19 +152,20 @@ def _check_columns(every: Mapping[int, Any], number: int) -> None:
             )
 
 
-def _check_pairs_of_classes(every: Mapping[int, Any]) -> None:
-    """Rejects sites that each have two classes, but not the same two, such as 0 and 1 against 1 and 2."""
+def _check_classes(every: Mapping[int, Any]) -> None:
+    """Rejects sites that seem to have other names for the same classes, such as 0 and 1 against 1 and 2."""
     classes = {number: x["label"]["classes"] or () for number, x in every.items()}
-    pairs = {frozenset(map(spelling, names)): number for number, names in classes.items()}
-    pairs = {pair: number for pair, number in pairs.items() if len(pair) > 1}
-    if len(pairs) < 2 or any(len(pair) > 2 for pair in pairs):
-        return
-    first, second, *_ = pairs.values()
-    raise Refused(
-        f"the label has the classes {shown(list(classes[first]))} at site {first}, and "
-        f"{shown(list(classes[second]))} at site {second}: write them alike, and begin in a new shared "
-        "folder; if there really are more than two, write classes_differ=True at all sites"
-    )
+    several = {number: {*map(spelling, x)} for number, x in classes.items() if len(x) > 1}
+    most = max(map(len, several.values()), default=0)
+    for (first, ours), (second, theirs) in itertools.combinations(several.items(), 2):
+        # A site that has them all shows that the classes of the others belong together.
+        is_covered = any(ours | theirs <= x for x in several.values())
+        if not is_covered and (ours.isdisjoint(theirs) or len(ours) == len(theirs) == most):
+            raise Refused(
+                f"the label has the classes {shown(list(classes[first]))} at site {first}, and "
+                f"{shown(list(classes[second]))} at site {second}: write them alike, and begin in a new "
+                "shared folder; if they really are different classes, write classes_differ=True at all sites"
+            )
 
 
 def _unknown_texts(agreed: Sequence[Any], mine: Any) -> list[str]:
@@ -165,32 +181,42 @@ def _unknown_texts(agreed: Sequence[Any], mine: Any) -> list[str]:
     return notes
 
 
-def _mismatches(every: Mapping[int, Any]) -> Iterator[str]:
-    """Notes on labels that do not overlap between sites, and on numbers that may have other units."""
-    labels = {site: x["label"] for site, x in every.items()}
-    for site, label in labels.items():
-        others = [x for other, x in labels.items() if other != site]
-        if others and not any(_overlap(label, x) for x in others):
-            yield f"the labels of site {site} do not overlap with the others: are they written alike?"
-            break
-    columns = {"the label": {site: x for site, x in labels.items() if not x["classes"]}}
+def _check_scales(every: Mapping[int, Any], label: str, declared: Sequence[str]) -> None:
+    """Rejects numbers that seem to have other units at some sites, unless they are `declared`."""
+    find = finder(declared)
+    problems = {name: text for name, text in _compare_scales(every, label) if find(name) is None}
+    if problems:
+        raise Refused(
+            f"{'; '.join(problems.values())}: convert them to one unit, and begin in a new shared folder; if "
+            f"the sites really differ that much, write scales_differ={[*declared, *problems]} at all sites"
+        )
+
+
+def _compare_scales(every: Mapping[int, Any], label: str) -> Iterator[tuple[str, str]]:
+    """Yields each column whose numbers do not fit together, with the difference."""
+    labels = {site: x["label"] for site, x in every.items() if not x["label"]["classes"]}
+    columns = {label: labels}
     for site, summary in every.items():
         for name, column in summary["columns"].items():
             columns.setdefault(name, {})[site] = column
+
+    for site, own in labels.items():
+        others = [x for other, x in labels.items() if other != site]
+        if others and not any(_overlap(own, x) for x in others):
+            yield label, f"the labels of site {site} do not overlap with the others"
+            break
     for name, each in columns.items():
         numbers = {site: x for site, x in each.items() if x["kind"] == "number"}
         sizes = sorted((math.hypot(x["mean"], _deviation(x)), site) for site, x in numbers.items())
-        if (sizes := [x for x in sizes if x[0]]) and sizes[-1][0] >= TENFOLD * sizes[0][0]:
-            yield (
-                f"{name} is about {sizes[-1][0] / sizes[0][0]:,.0f} times as large at site {sizes[-1][1]} as "
-                f"at site {sizes[0][1]}: do they use the same unit?"
-            )
+        sizes = [x for x in sizes if x[0]]
+        if sizes and sizes[-1][0] >= TENFOLD * sizes[0][0]:
+            (least, small_site), (most, large_site) = sizes[0], sizes[-1]
+            factor = f"{most / least:,.0f} times as large"
+            yield name, f"{name} is about {factor} at site {large_site} as at site {small_site}"
 
 
 def _overlap(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    """Whether two sites have a class in common, or numbers within two deviations of both their means."""
-    if first["classes"] and second["classes"]:
-        return not {*map(spelling, first["classes"])}.isdisjoint(map(spelling, second["classes"]))
+    """Whether two sites have numbers within two deviations of both their means."""
     if not (first.get("count") and second.get("count")):
         return True
     return abs(first["mean"] - second["mean"]) <= 2 * (_deviation(first) + _deviation(second))

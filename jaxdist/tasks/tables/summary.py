@@ -11,6 +11,9 @@ from jaxdist.tasks.tables.joined import Joined
 from jaxdist.tasks.tables.label import Label
 
 SHOWN = 5  # The most names in a line.
+IDENTIFIER = (
+    "is_identifier"  # The summary of such a column has this key, and nothing of its values.
+)
 
 
 def lines(
@@ -112,6 +115,8 @@ def _of(feature: Feature, sites: Sequence[Mapping[str, Any]]) -> str:
 
 def _reason(sites: Sequence[Mapping[str, Any]]) -> str:
     """Why a column is not an input."""
+    if any(IDENTIFIER in site for site in sites):
+        return "it identifies rows or persons, unless you name it in numbers or categories"
     if not sum(site["count"] for site in sites):
         return "it is empty in all rows but a few"
     if max(site.get("different", 0) for site in sites) > 1:

@@ -21,7 +21,7 @@ from jaxdist.tasks.tables import dataset, declared
 from jaxdist.tasks.tables import sites as among_sites
 from jaxdist.tasks.tables.binary_classifier import Model, model, weighted_stream
 from jaxdist.tasks.tables.columns import Columns
-from jaxdist.tasks.tables.concealment import conceal_files
+from jaxdist.tasks.tables.concealment import conceal_files, conceal_rare_classes
 from jaxdist.tasks.tables.dataset import Dataset, Options
 from jaxdist.tasks.tables.goals import Goal, goal_of
 from jaxdist.tasks.tables.label import Label
@@ -60,6 +60,8 @@ def table(
     schema: Any = None,
     merge_workers: bool = False,
     classes_differ: bool = False,
+    scales_differ: Sequence[str] = (),
+    numbers: Sequence[str] = (),
 ) -> Task:
     """Predicts a column of a table from the others: classes, or a number.
 
@@ -72,6 +74,9 @@ def table(
     more rows becomes a category. A missing number counts as the mean, and an additional input marks it as
     missing.
 
+    An identifier is no input, and the rows that share one are held out together. A column that may be one,
+    such as more than 20 texts with fewer than 20 rows each, has to be in `drop`, `categories` or `numbers`.
+
     For two classes, the evaluation `test` has the metrics of `jd.tasks.evaluation.binary`. For more classes
     it has `accuracy` and `log_loss`, and for a number `mean_absolute_error`, `rmse` and `r2`. With `by`, the
     first of these metrics is also reported for each worker by name. At its end, a run compares the model with
@@ -79,8 +84,8 @@ def table(
 
     **What leaves a site.** With `sites`, each site of `jd.Joint` reads its own files. Before training they
     exchange summaries through their folder and fit one encoding, which a site that joins later adopts. A
-    summary has the names of the columns, their means and deviations, the numbers of rows, the classes of the
-    label, and those texts of `categories` that five or more training rows have. A column of texts is rejected
+    summary has the names of the columns, their means and deviations, the numbers of rows, and those texts
+    of the label and of `categories` that five or more training rows have. A column of texts is rejected
     unless it is in `categories` or in `drop`, and so is a label of texts. Test rows stay at the site.
 
     With `files_of_process` every process reads its own files, and the same holds for it. It also sends the
@@ -132,8 +137,12 @@ def table(
         `jd.DPSGD` protects as a whole. `batch_size` then counts persons, and batches have an axis of rows.
       merge_workers: whether one worker takes the batches of all `workers`, if there is a schema. With
         `jd.DPSGD` and local steps, the noise is then added only once. Other sites need not do the same.
-      classes_differ: whether sites that have two classes each may have different ones. Otherwise they are
-        rejected, because one may write 0 and 1 where another writes 1 and 2.
+      classes_differ: whether sites may have different sets of classes. Otherwise they are rejected if they
+        have none in common, or equally many, because one may write 0 and 1 where another writes 1 and 2.
+      scales_differ: the columns that may be about ten times as large at one site, or more. Otherwise the
+        sites are rejected, because one may write grams where another writes kilograms.
+      numbers: columns of numbers that are inputs, although they look like identifiers or are categories of
+        pandas.
 
     Returns:
       A `Task`. Batches are `features`, float32 [workers, batch_size, inputs], `label` and `weight`. `predict`
@@ -159,7 +168,9 @@ def table(
             f"sites={sites} needs batches, files that all processes of a site read, and for personal heads "
             "no workers; leave out files_of_process and workers, and write batch_size=32"
         )
-    options = Options(drop, categories, missing, decimal, day_first, encoding, sheet)
+    options = Options(
+        drop, categories, missing, decimal, day_first, encoding, sheet, numbers=numbers
+    )
     reading = {
         "test": test,
         "workers": 1 if workers is None else check_count("workers", workers),
@@ -194,7 +205,10 @@ def table(
             stream=data.ProcessLocal(task.stream, workers=sites * task.stream.workers)
         )
     make_exchange = partial(
-        among_sites.SiteExchange, declared=shared_columns, classes_differ=classes_differ
+        among_sites.SiteExchange,
+        declared=shared_columns,
+        classes_differ=classes_differ,
+        scales_differ=scales_differ,
     )
     make_site_task = partial(_of_site, read, how, make_exchange)
     return task._replace(
@@ -492,6 +506,8 @@ def _exchange(shared_columns: Collection[str], name: str, value: Any) -> list[An
     if name == dataset.KINDS:
         owner = f"process {coordinator.rank_and_size()[0]}"
         value = conceal_files(value, owner=owner, declared=shared_columns)
+    if name == dataset.COLUMNS:
+        value = {**value, "label": conceal_rare_classes(value["label"])}
     answers = coordinator.all_gather_json(name, value)
     if None in answers:
         raise Refused(

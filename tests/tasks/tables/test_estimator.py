@@ -164,21 +164,65 @@ def test_a_number_is_predicted_in_its_unit_and_has_no_probabilities(tmp_path):
     [
         ("PassengerId", np.arange(200) * 7919),
         ("patient_id", np.arange(200) // 4),
-        ("customer no", [f"C{i // 8}" for i in range(200)]),
         ("Kunde", 1000 + np.arange(200)),
     ],
 )
-@pytest.mark.filterwarnings("ignore:customer no has too many different texts")
-def test_an_identifier_is_named_in_the_log(name, values):
+def test_an_identifier_is_no_input_unless_it_is_declared(name, values):
     frame = make_frame().assign(**{name: values})
-    assert f"write drop=['{name}']" in jd.tasks.table(frame, label="ill").read[-1]
-    assert "identifier" not in jd.tasks.table(frame, label="ill", drop=[name]).read[-1]
+    inputs = jd.tasks.table(make_frame(), label="ill").example.shape[-1]
+    task = jd.tasks.table(frame, label="ill")
+    assert task.example.shape[-1] == inputs
+    assert any(line.startswith(f"{name}: left out, it identifies") for line in task.read)
+    assert jd.tasks.table(frame, label="ill", numbers=[name]).example.shape[-1] == inputs + 1
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("name", [f"Name {i // 8}" for i in range(200)]),
+        ("customer no", np.arange(200) // 8),
+        ("node_number", np.arange(200) % 30),
+    ],
+)
+def test_a_column_that_may_identify_persons_has_to_be_declared(name, values):
+    frame = make_frame().assign(**{name: values})
+    with pytest.raises(jd.Refused, match=rf"{name} may identify .* drop=\['{name}'\]"):
+        jd.tasks.table(frame, label="ill")
+    jd.tasks.table(frame, label="ill", drop=[name])
+    jd.tasks.table(frame, label="ill", categories=[name], test=frame)
+
+
+def test_many_texts_with_many_rows_each_need_nothing():
+    rows = {"district": [f"D{i % 25}" for i in range(600)], "y": np.arange(600) % 7 / 3}
+    assert jd.tasks.table(rows, label="y").example.shape[-1] == 25
+
+
+def test_the_visits_of_a_patient_are_on_one_side():
+    patients = np.arange(200) // 4
+    rows = {"patient_id": patients, "height": patients + 0.5, "visit": np.arange(200) % 4}
+    task = jd.tasks.table(rows | {"ill": patients % 2}, label="ill")
+    (trained,) = task.stream.shards
+    assert set(np.bincount(patients[trained])) == {0, 4}
+
+
+@pytest.mark.parametrize("training", ["train.csv", "loans.csv"])
+@pytest.mark.parametrize("test", ["test.csv", "loans_test.csv"])
+def test_a_named_file_of_test_data_is_never_trained_on(tmp_path, training, test):
+    for name in (training, test):
+        make_frame().to_csv(tmp_path / name, index=False)
+    files = [tmp_path / training, tmp_path / test]
+    if (training, test) == ("loans.csv", "loans_test.csv"):
+        with pytest.raises(jd.Refused, match=r"loans_test\.csv is named like test data"):
+            jd.tasks.table(files, label="ill")
+        return
+    with pytest.warns(jd.ResultWarning, match=f"not trained on: {test}"):
+        assert jd.tasks.table(files, label="ill").read[0].startswith("200 rows")
 
 
 def test_the_formula_of_a_gas_is_no_identifier():
     cells = Cells("number", np.arange(200.0) % 60)
     names = ["PT08.S4(NO2)", "NO2", "NO", "Sensor (NO)", "PT08.S3(NO)", "CUSTOMER_NO", "Order No."]
-    assert [name for name in names if is_identifier(name, cells)] == names[-2:]
+    assert [name for name in names if is_identifier(name, cells) is None] == names[-2:]
 
 
 def test_measurements_and_declared_categories_are_no_identifiers():
@@ -188,10 +232,16 @@ def test_measurements_and_declared_categories_are_no_identifiers():
     jd.tasks.table(frame[:198], label="ill", categories=["store_id"], test=frame[198:])
 
 
-def test_categories_of_pandas_that_are_read_as_numbers_get_a_warning():
+def test_numeric_categories_of_pandas_get_an_input_each():
     frame = pd.DataFrame({"store": np.arange(60) % 3, "y": np.arange(60) % 2})
-    jd.tasks.table(frame, label="y")
+    assert jd.tasks.table(frame, label="y").example.shape[-1] == 1
     frame = frame.astype("category")
-    with pytest.warns(jd.ResultWarning, match=r"write categories=\['store'\]"):
-        jd.tasks.table(frame, label="y")
-    assert jd.tasks.table(frame, label="y", categories=["store"]).example.shape[-1] == 3
+    assert jd.tasks.table(frame, label="y").example.shape[-1] == 3
+    assert jd.tasks.table(frame, label="y", numbers=["store"]).example.shape[-1] == 1
+
+
+def test_test_rows_with_another_word_for_a_class_are_rejected():
+    train = {"x": np.arange(40) / 3, "y": ["low", "high"] * 20}
+    test = {"x": np.arange(40) / 7 + 0.01, "y": ["low", "H"] * 20}
+    with pytest.raises(jd.Refused, match=r"20 of 40 test rows.* would be too good"):
+        jd.tasks.table(train, label="y", test=test)

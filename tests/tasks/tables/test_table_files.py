@@ -223,14 +223,15 @@ def test_the_dash_of_amounts_in_excel_is_zero():
 
 
 def test_room_numbers_with_an_e_are_names_and_not_numbers():
-    rooms = [f"{floor}E{room:02}" for floor in (1, 2, 3) for room in range(1, 11)] * 7
-    made = load({"room": rooms, "bad": [0, 1] * 105}, label="bad", by=None)
+    rooms = [f"{floor}E{room:02}" for floor in (1, 2, 3) for room in range(1, 11)] * 20
+    made = load({"room": rooms, "bad": [0, 1] * 300}, label="bad", by=None)
     assert made.columns.described[0].kind == "text"
     mixed = {"room": [*map(str, range(1000, 1209)), "12E4"], "bad": [0, 1] * 105}
     with pytest.raises(jd.Refused, match=r"12E4, which may be .* categories=\['room'\], or 120000"):
         load(mixed, label="bad", by=None)
     with_age = {**mixed, "age": range(210)}
-    assert load(with_age, label="bad", by=None, categories=["room"]).columns.names == ("age",)
+    declared = {"categories": ["room"], "numbers": ["age"]}
+    assert load(with_age, label="bad", by=None, **declared).columns.names == ("age",)
     with pytest.raises(jd.Refused, match="has no column 'rom'.* write 'room'"):
         load(mixed, label="bad", by=None, categories=["rom"])
 

@@ -62,7 +62,6 @@ def test_a_test_table_next_to_the_training_table_is_not_trained_on_silently():
         assert list_splits("k", test) == (["train.csv"], ["test.csv"])
     with pytest.warns(jd.ResultWarning, match="not trained on: test.csv"):
         assert list_splits("k")[0] == ["train.csv"]
-    assert list_splits(["k/train.csv", "k/test.csv"])[0] == ["train.csv", "test.csv"]
 
 
 def test_a_test_file_is_not_trained_on_under_any_name():
@@ -94,10 +93,6 @@ def test_an_empty_part_is_skipped():
 def test_a_test_table_without_the_label_column_has_hidden_labels():
     write("k/train.csv")
     write("k/test.csv", columns=["x"])
-    for files, test in (
-        ("k/train.csv", "k/test.csv"),
-        ("k", "k"),
-        (["k/train.csv", "k/test.csv"], None),
-    ):
+    for files, test in (("k/train.csv", "k/test.csv"), ("k", "k")):
         with pytest.raises(jd.Refused, match="test.csv has no column 'y', as if the labels"):
             list_splits(files, test)

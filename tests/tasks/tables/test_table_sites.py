@@ -121,27 +121,48 @@ def test_the_summary_of_a_site_that_was_killed_is_ignored(tmp_path):
         ({"cost": (AGES[1] + 200.5).tolist()}, "the labels of site 0 do not overlap"),
     ],
 )
-def test_other_units_are_warned_of_and_a_later_site_counts_by_its_rows(tmp_path, columns, words):
+def test_other_units_are_rejected_unless_they_are_meant(tmp_path, columns, words):
     table = table_of(1, cost=(AGES[1] + 0.5).tolist())
     agreed(tmp_path, 0, table, label="cost", deadline=0)
-    with pytest.warns(UserWarning, match=words):
-        task = agreed(tmp_path, 1, {k: 2 * x for k, x in (table | columns).items()}, label="cost")
+    larger = {k: 2 * x for k, x in (table | columns).items()}
+    with pytest.raises(jd.Refused, match=rf"{words}.*scales_differ=\['{min(columns)}'\]"):
+        agreed(tmp_path, 1, larger, label="cost")
+    task = agreed(tmp_path, 1, larger, label="cost", scales_differ=[*columns])
     assert task.worker_weights == [80]
     assert (task.stream.batch(0)["weight"] == 1).all()
 
 
-@pytest.mark.parametrize("codes", [([0, 1], [1, 2]), (["alive", "dead"], ["Alive", "Deceased"])])
-def test_sites_that_code_two_classes_differently_are_rejected_unless_they_mean_it(tmp_path, codes):
+@pytest.mark.parametrize(
+    "codes",
+    [([0, 1], [1, 2]), (["alive", "dead"], ["Alive", "Deceased"]), ([*"abcd"], [*"abce"])],
+)
+def test_sites_that_code_their_classes_differently_are_rejected_unless_they_mean_it(
+    tmp_path, codes
+):
     def agree(root, **options):
         options |= {"categories": ["ward", "ill"]}
         return joint_jobs.together(
-            *(partial(agreed, root, i, table_of(i, ill=codes[i] * 20), **options) for i in (0, 1))
+            *(
+                partial(agreed, root, i, table_of(i, ill=(codes[i] * 20)[:40]), **options)
+                for i in (0, 1)
+            )
         )
 
     with pytest.raises(jd.Refused, match="write them alike, .* classes_differ=True"):
         agree(tmp_path / "by default")
     tasks = agree(tmp_path / "meant", classes_differ=True)
-    assert len(tasks[0].metadata["label"]["classes"]) == 3
+    assert len(tasks[0].metadata["label"]["classes"]) == len(codes[0]) + 1
+
+
+def test_no_class_and_no_mean_of_one_patient_leaves_a_site(tmp_path):
+    table = table_of(1, ill=["rabies", *["flu", "cold", "cough"] * 13])
+    table["phone"] = [4915770001234] * 8 + [None] * 32
+    test = table_of(2, ill=["flu", "cold"] * 20, phone=table["phone"])
+    with pytest.warns(jd.ResultWarning, match="too rare to leave a site are left out: 1"):
+        task = agreed(tmp_path, 0, table, categories=["ward", "ill"], deadline=0, test=test)
+    sent = (tmp_path / "joint" / summaries.AGREED).read_text()
+    assert [word for word in ("rabies", "4915770001234", "flu") if word in sent] == ["flu"]
+    assert task.worker_weights == [39]
 
 
 def test_a_later_site_with_a_new_class_is_rejected(tmp_path):
