@@ -95,7 +95,7 @@ def run(
         watch.enter("restore", 0)
         recorded = config_file.read_recorded(folder, config=config, log=print)
         if file is None and stored.saved_step is not None:
-            reason = restored.describe_other_data(folder, recorded)
+            reason = restored.describe_other_data(folder, recorded, or_tests=config is None)
             if stored.record.get(UNTESTABLE):
                 reason = "this run has continued with another reading of its files"
             if reason:

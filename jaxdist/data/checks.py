@@ -1,5 +1,6 @@
 """Checks of the first batch, before anything is compiled for it."""
 
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -35,14 +36,31 @@ def check_batch(batch: Any, *, classes: int | None = None) -> None:
                 "finite numbers; write np.nan_to_num(x), or, if the loss ignores these values, "
                 "jd.tasks.Task(..., check=lambda batch: None)"
             )
-        labeled = path and getattr(path[-1], "key", getattr(path[-1], "name", None)) in LABELS
-        if classes is not None and labeled and array.dtype.kind in "iu":
-            bad = (array < 0) | (array >= classes)
-            if bad.any():
-                raise Refused(
-                    f"{name} holds {array[bad][0]} at {np.argwhere(bad)[0].tolist()}: expected "
-                    f"0 to {classes - 1}; write np.unique(labels, return_inverse=True)[1]"
-                )
+    if classes is not None:
+        check_labels(select_labels(batch, np.asarray), classes, owner="batch")
+
+
+def select_labels(tree: Any, read: Callable[[Any], np.ndarray | None]) -> dict[str, np.ndarray]:
+    """`read(leaf)` for the integer leaves that are named like labels, by their paths, unless it is None."""
+    labels = {}
+    for path, x in jax.tree.leaves_with_path(tree):
+        is_label = path and getattr(path[-1], "key", getattr(path[-1], "name", None)) in LABELS
+        array = read(x) if is_label else None
+        if array is not None and array.dtype.kind in "iu":
+            labels[jax.tree_util.keystr(path)] = array
+    return labels
+
+
+def check_labels(labels: Mapping[str, np.ndarray], classes: int, *, owner: str) -> None:
+    """Rejects labels for which a model has no logit; indexing would take -1 for the last class."""
+    for name, array in labels.items():
+        bad = (array < 0) | (array >= classes)
+        if bad.any():
+            raise Refused(
+                f"{owner}{name} holds {array[bad][0]} at {np.argwhere(bad)[0].tolist()}: expected "
+                f"0 to {classes - 1}; write np.unique(labels, return_inverse=True)[1], and leave out "
+                "examples without a label"
+            )
 
 
 def check_examples(batch: Any) -> None:

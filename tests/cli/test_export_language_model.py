@@ -98,8 +98,11 @@ def test_a_run_with_lora_leaves_as_a_model_or_as_an_adapter(tmp_path):
     export.run(run, to=tmp_path / "adapter", adapter=True)
     config = json.loads((tmp_path / "adapter" / "adapter_config.json").read_text())
     assert (config["base_model_name_or_path"], config["lora_alpha"]) == ("some/model", 6)
-    with pytest.warns(UserWarning, match="trained on some/model, but is applied to .*tuned"):
-        again = jd.models.load_pretrained(folder, adapter=tmp_path / "adapter").params
+    with pytest.raises(jd.Refused, match="trained on some/model, but is applied to .*tuned"):
+        jd.models.load_pretrained(folder, adapter=tmp_path / "adapter")
+    config["base_model_name_or_path"] = str(folder)
+    (tmp_path / "adapter" / "adapter_config.json").write_text(json.dumps(config))
+    again = jd.models.load_pretrained(folder, adapter=tmp_path / "adapter").params
     jax.tree.map(np.testing.assert_array_equal, again["lora"], params["lora"])
 
 

@@ -359,3 +359,19 @@ def test_a_run_closes_the_loader_whose_examples_are_mapped(monkeypatch):
     with batch_loading.close_loaders(jd.data.map_examples(source, make_augment())):
         assert closed == []
     assert closed == [source]
+
+
+@pytest.mark.medium
+@pytest.mark.processes
+def test_a_function_that_cannot_be_compared_runs_here(monkeypatch):
+    use_processes(monkeypatch)
+    monkeypatch.setattr(textwrap, "scale", 5, raising=False)
+    generator = np.random.default_rng(0)
+    stream = jd.data.map_examples(
+        make_indices(), lambda index, rng: getattr(textwrap, "scale", 2) + generator.random()
+    )
+    with (
+        pytest.warns(UserWarning, match="they give other results"),
+        pytest.warns(jd.ResultWarning, match="only one core loads them"),
+    ):
+        assert (stream.batch(0) >= 5).all()

@@ -45,7 +45,7 @@ def experiment(
             folder,
             workers=workers,
             pretrained=pretrained,
-            augment=(jd.tasks.augment.flip,),  # use () if mirroring changes the class
+            augment=(),  # (jd.tasks.augment.flip,) if mirroring changes no class
             layers="last",  # with a GPU, use "all" and a tenth of the learning rate
             side=side,
             batch_size=batch_size,

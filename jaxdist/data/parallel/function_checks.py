@@ -27,20 +27,24 @@ class FunctionChecker:
         if not self._is_repeatable:
             warn(
                 "the function that prepares the examples gives another result when it is called again, so a "
-                "run cannot resume correctly, and data loading processes may repeat each other's random "
-                "numbers; if it has a random generator of its own, seed that for each example, as in "
-                "transform.set_random_seed(int(rng.integers(2**32))) for Albumentations; if it changes an "
-                "array in place, copy that first"
+                "resumed run gets other examples, and only one core loads them, because other processes "
+                "cannot be checked; if it has a random generator of its own, seed that for each example, "
+                "as in transform.set_random_seed(int(rng.integers(2**32))) for Albumentations; if it "
+                "changes an array in place, copy that first"
             )
 
     def differs_in_process(self, compute_in_process: Compute, job: Any) -> bool:
-        """Whether another process gives other results, as it does if an imported module has been changed."""
+        """Whether another process may give other results, as it does if an imported module has been changed.
+
+        A function that is not repeatable cannot show that it does not.
+        """
         # That process goes first, because an example that crashes it would crash this one too.
         expected = _compute_quietly(compute_in_process, job)
-        if expected is None or self._is_repeatable is False:
+        if expected is None:
             return False
-        self.check_repeatable(job)
-        return bool(self._is_repeatable) and self._differs_from(expected, job)
+        if self._is_repeatable is not False:
+            self.check_repeatable(job)
+        return not self._is_repeatable or self._differs_from(expected, job)
 
     def _differs_from(self, expected: Arrays | None, job: Any) -> bool:
         result = _compute_quietly(self._function, job)

@@ -108,7 +108,7 @@ def load_pretrained(
         stay frozen; trained ones get master weights in float32.
       adapter: the name or folder of a LoRA adapter in PEFT's format, which is not merged, so that it can be
         trained further. The parameters are then those of `jd.models.lora`, and the tokenizer is the
-        adapter's if it has one. It may be `name` itself. A warning says if it names another base model.
+        adapter's if it has one. It may be `name` itself. It is rejected if it names another base model.
       weights: False returns a `jax.ShapeDtypeStruct` for each weight. Those of a language model are not even
         downloaded. See `jd.models.needs_weights`.
 

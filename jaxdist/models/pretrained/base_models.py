@@ -10,7 +10,6 @@ import numpy as np
 from jaxdist.errors import Refused
 from jaxdist.models.pretrained import hub, peft
 from jaxdist.storage import paths
-from jaxdist.utils.result_warnings import warn
 
 
 def about(name: str | None, frozen_dtype: Any) -> dict[str, str]:
@@ -42,7 +41,7 @@ def check_target(metadata: Mapping[str, Any], folder: Path) -> None:
 
 
 def name_of(name: str, given: Path, adapter: Path | None, *, folder: Path) -> str | None:
-    """The name of the stored model that has the loaded weights, if any; warns if an adapter names another.
+    """The name of the stored model that has the loaded weights, if any. An adapter must name the same.
 
     Args:
       name: the argument of `load_pretrained`.
@@ -53,11 +52,11 @@ def name_of(name: str, given: Path, adapter: Path | None, *, folder: Path) -> st
     if adapter and adapter.samefile(given):
         return None if folder == given else _named_by(adapter)
     named = adapter and _named_by(adapter)
-    if named and named != name and hub.local_folder(named) != given.resolve():
-        warn(
-            f"the adapter in {adapter} was trained on {named}, but is applied to {name}. That is right only "
-            "for a copy of the same weights: a model with this adapter merged in gets its update twice",
-            stacklevel=3,
+    if adapter and named and named != name and hub.local_folder(named) != given.resolve():
+        raise Refused(
+            f"the adapter in {adapter} was trained on {named}, but is applied to {name}, for which its "
+            f"update is wrong or already merged in: load {named}; if {name} is a copy of it, write "
+            f'"{peft.BASE}": "{name}" in {adapter / peft.CONFIG}'
         )
     return None if (given / peft.CONFIG).exists() else name
 

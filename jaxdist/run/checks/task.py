@@ -30,6 +30,7 @@ from jaxdist.execution.sharding.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
 from jaxdist.run.checks.cohort import check_cohort
+from jaxdist.run.checks.labels import check_stored_labels
 from jaxdist.run.evaluation.metric_checks import Traced, check_first_batches
 from jaxdist.tasks.base import Task
 from jaxdist.type_aliases import PyTree
@@ -127,6 +128,8 @@ def check_start(
         # A loss may mask values that are not finite. With privacy, no error would show that it does not.
         default_check = check_batch if trainer.spec.loss.is_private else check_examples
         (task.check or default_check)(loaded)
+        if is_new:
+            check_stored_labels(task)
         batch = trainer.put_batch(loaded) if only else loaded
         make = sharded_init.build_or_trace_params if needs_values else sharded_init.without_values
         initial = make(partial(task.init, jax.random.key(seed)), task.untrained, axes)

@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Collection, Sequence
+from typing import Literal
 
 from jaxdist.execution.master_weights import has_half_weights
 from jaxdist.execution.trainer import describe_microbatch_effect
@@ -20,6 +21,7 @@ from jaxdist.run.identity.fingerprint import (
     WITHOUT_METRICS,
     Fingerprint,
 )
+from jaxdist.run.identity.repetition import FEW_STEPS
 from jaxdist.utils.policies import UNFINISHED, UPGRADED, allows, differences
 from jaxdist.utils.result_warnings import ignore_warnings
 
@@ -109,7 +111,7 @@ def has_other_chip(old: Fingerprint, new: Fingerprint) -> bool:
 
 
 def weigh_evidence(
-    part: Difference, old: Fingerprint, new: Fingerprint, *, is_same_code: bool
+    part: Difference, old: Fingerprint, new: Fingerprint, *, is_same_code: bool, steps: int
 ) -> Difference | None:
     """Makes a doubt of a part that rounding or an upgrade may explain; None if it shows nothing at all.
 
@@ -117,6 +119,7 @@ def weigh_evidence(
 
     Args:
       is_same_code: whether the code of the experiment is known to be that of the run.
+      steps: its length.
     """
     doubt = part._replace(is_certain=False)
     distance = sketches.measure_distance(part.name, old, new)
@@ -132,6 +135,8 @@ def weigh_evidence(
     if part.name == "stop" and is_same_code:
         return None
     if part.name == "step" and not is_same_code and _has_replaced_numbers(old, new):
+        return part
+    if part.name == "step" and not is_same_code and _has_other_late_steps(old, new, steps):
         return part
     if allows("fingerprint", part.name, UPGRADED):
         return doubt
@@ -152,6 +157,15 @@ def _has_replaced_numbers(old: Fingerprint, new: Fingerprint) -> bool:
     old_numbers = set(old.get("numbers", ()))
     new_numbers = set(new.get("numbers", ()))
     return bool(old_numbers - new_numbers and new_numbers - old_numbers)
+
+
+def _has_other_late_steps(old: Fingerprint, new: Fingerprint, steps: int) -> bool:
+    """Whether only one step has a number at which a schedule could change after the repeated steps."""
+    names: list[Literal["numbers", "integers"]] = ["numbers"]
+    if "integers" in old and "integers" in new:
+        names.append("integers")
+    changed = [x for name in names for x in {*old.get(name, ())} ^ {*new.get(name, ())}]
+    return any(FEW_STEPS <= x <= steps and x == round(x) for x in changed)
 
 
 def has_other_evaluation_batches(old: Fingerprint, new: Fingerprint) -> bool:

@@ -267,7 +267,9 @@ def _weigh_parts(
             part
         ):  # That effect was seen with today's versions on both sides.
             is_same_code = _is_same_code(start)
-            part = changed_computation.weigh_evidence(part, old, new, is_same_code=is_same_code)
+            part = changed_computation.weigh_evidence(
+                part, old, new, is_same_code=is_same_code, steps=start.config.experiment.steps
+            )
         if part is not None:
             weighed.append(part)
     return changed_data.judge_first_batch(start.config, start.settings, weighed, old=old, new=new)

@@ -48,6 +48,7 @@ class Fingerprint(TypedDict, total=False):
       hyperparameters: the initial values of `optax.inject_hyperparams`, by their paths in the state.
       operations: the names of the primitives in the step.
       numbers: the smallest magnitudes of its floating-point scalars, such as learning rates.
+      integers: its whole numbers, among which are the steps at which a schedule changes.
       uses: how often each of these numbers occurs.
       constants: the digest of all its constants.
       is_random: whether the loss draws random numbers.
@@ -87,6 +88,7 @@ class Fingerprint(TypedDict, total=False):
     hyperparameters: dict[str, float]
     operations: list[str]
     numbers: list[float]
+    integers: list[int]
     uses: list[int]
     constants: str
     is_random: bool

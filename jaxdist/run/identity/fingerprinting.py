@@ -85,6 +85,12 @@ def digest_training_data(task: Task, checked: Checked) -> Fingerprint:
     return sampled | _describe_training_data(task)
 
 
+def digest_test_data(task: Task, checked: Checked) -> Fingerprint:
+    """The fields of a fingerprint that describe the data of the evaluations."""
+    arrays = _collect_evaluation_arrays(task, checked)
+    return _describe_evaluation_data(task, arrays) | {"evaluation_data": _digest_tree(arrays)}
+
+
 def _identify_parameters(task: Task, initial: PyTree | TracedParams) -> str | list[float]:
     """The norm and some random projections of a sample of the parameters, or the digest of their jaxpr."""
     if isinstance(initial, TracedParams):

@@ -59,8 +59,8 @@ def drop_evaluations(experiment: Experiment) -> Experiment:
     )
 
 
-def reads_other_data(experiment: Experiment, stored: StoredRun) -> bool:
-    """Whether jaxdist now reads other training data from the user's files than those of a run."""
+def reads_other_data(experiment: Experiment, stored: StoredRun, *, or_tests: bool = False) -> bool:
+    """Whether jaxdist now reads other training data, or also test data, from the user's files than a run."""
     task = experiment.task
     if task.for_stored_run is None:
         return False
@@ -75,6 +75,8 @@ def reads_other_data(experiment: Experiment, stored: StoredRun) -> bool:
         )
     if stored.fingerprint:
         new = fingerprinting.digest_training_data(task, checked)
+        if or_tests and checked.has_all:
+            new |= fingerprinting.digest_test_data(task, checked)
         return bool(differences("fingerprint", stored.fingerprint, new))
 
     # Release 0.1.0 has recorded nothing of its data, so only its first losses can tell.

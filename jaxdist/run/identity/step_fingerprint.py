@@ -59,6 +59,8 @@ def trace_step(experiment: Experiment, checked: Checked) -> Fingerprint:
     numbers = sorted(x for x in constants if isinstance(x, float))[:MOST_NUMBERS]
     fields["numbers"] = numbers
     fields["uses"] = [constants[number] for number in numbers]
+    integers = sorted(int(x) for x in constants if isinstance(x, str) and x.isdecimal())
+    fields["integers"] = integers[:MOST_NUMBERS]
     fields["constants"] = digests.digest_texts(sorted(map(str, constants)))
     return fields
 

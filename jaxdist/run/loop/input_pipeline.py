@@ -18,6 +18,7 @@ from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
 from jaxdist.processes import coordinator
 from jaxdist.run import batch_loading
+from jaxdist.run.checks.labels import check_loaded_labels
 from jaxdist.run.loop import call_sizes
 from jaxdist.run.loop.missing_batches import Parts, prefetch_alone, prefetch_together
 from jaxdist.run.loop.prepared_run import PreparedRun
@@ -106,6 +107,9 @@ def batches_of_run(
     stops_together = coordinator.rank_and_size()[1] > 1
 
     def observe(parts: Parts) -> None:
+        if experiment.privacy is None:  # An error would tell when a record is sampled.
+            for steps, batch in parts:
+                check_loaded_labels(experiment.task, steps, batch)
         run.batch_digests.add(parts)
         if run.loaded_overlap is not None:
             run.loaded_overlap.add(parts)

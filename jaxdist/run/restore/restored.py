@@ -71,13 +71,18 @@ def restore(folder: Path, recorded: Config, *, step: int | None = None, log: Log
     return RestoredRun(fitted, trainer, restored.state, restored.step, has_other_base)
 
 
-def describe_other_data(folder: Path, recorded: Config) -> str:
+def describe_other_data(folder: Path, recorded: Config, *, or_tests: bool = False) -> str:
     """Says that a run's config no longer gives the data on which it was trained; empty if it does."""
     stored = StoredRun.read(folder)
-    has_other_data = reads_other_data(experiment.fit_to_devices(recorded.experiment), stored)
+    has_other_data = reads_other_data(
+        experiment.fit_to_devices(recorded.experiment), stored, or_tests=or_tests
+    )
     if not coordinator.broadcast_json("other data", has_other_data):
         return ""
-    return "the training data differ from those of the run, because its files or their reading have changed"
+    data = "training or test data" if or_tests else "training data"
+    return (
+        f"the {data} differ from those of the run, because its files or their reading have changed"
+    )
 
 
 def read_recorded_evaluation(folder: Path, step: int | None = None) -> dict[str, Any]:

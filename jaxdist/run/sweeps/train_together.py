@@ -17,6 +17,7 @@ from jax.sharding import Mesh
 from jaxdist.processes import folder_lock, signals
 from jaxdist.processes.context import RunContext
 from jaxdist.run import batch_loading
+from jaxdist.run.checks.labels import check_loaded_labels
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.loop import call_sizes, outcome
 from jaxdist.run.loop.missing_batches import prefetch_alone
@@ -134,6 +135,8 @@ def _batches(runs: Sequence[PreparedRun], mesh: Mesh) -> Iterator[Iterator[tuple
         steps = call_sizes.steps_of_call(number, begin=first.first_step, end=end, size=size)
         calls_of_runs = [batch_loading.batches_of(stream, steps) for stream in streams]
         for run, calls in zip(runs, calls_of_runs, strict=True):
+            for call in calls:
+                check_loaded_labels(run.experiment.task, *call)
             run.batch_digests.add(calls)
         parts = zip(*calls_of_runs, strict=True)
         return [

@@ -124,6 +124,21 @@ def _interpolable(image: Image.Image) -> Image.Image:
     return image
 
 
+def measure_deep_gray(picture: Path) -> float | None:
+    """The brightest pixel of an image as a share of white; None unless it is gray with more than 8 bits.
+
+    Raises:
+      Unreadable: `square` would raise it.
+    """
+    image = _loaded(picture, 1, None)
+    if image.mode != "F" and not image.mode.startswith("I"):
+        return None
+    share = float(np.nan_to_num(np.asarray(image, np.float32), posinf=0).max()) / _white(image)
+    if share > OVERSHOOT:
+        _interpolable(image)
+    return share
+
+
 def _white(image: Image.Image) -> int:
     """The white level of a grayscale image: the maximum of its pixel type, not of its pixels.
 

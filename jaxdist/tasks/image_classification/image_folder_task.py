@@ -20,6 +20,7 @@ from jaxdist.tasks.image_classification import private_images
 from jaxdist.tasks.image_classification.augment import Augmentation, flip
 from jaxdist.tasks.image_classification.classifier import classifier
 from jaxdist.tasks.image_classification.decoding_jobs import Preprocess
+from jaxdist.tasks.image_classification.folder_checks import check_images
 from jaxdist.tasks.image_classification.images_task import Split, shards_of
 from jaxdist.tasks.image_classification.pretrained_classifier import (
     HEADS,
@@ -46,7 +47,7 @@ def image_folder(
     split: Split = "iid",
     concentration: float = 0.1,
     seed: int = 0,
-    augment: Sequence[Augmentation] = (flip,),
+    augment: Sequence[Augmentation] = (),
     test_batch_size: int = 64,
     smallest_crop: float = 0.35,
     local: bool = False,
@@ -58,8 +59,8 @@ def image_folder(
     """Classifies images by the folder that they are in: `cats/1.jpg`, `dogs/2.jpg`.
 
     The images can have any size, and any format that Pillow reads. They are decoded by all cores while the
-    devices compute, so a set may be larger than the memory. Training takes random crops and mirrors half of
-    them; tests take the central square.
+    devices compute, so a set may be larger than the memory. Training takes random crops, and tests take the
+    central square.
 
     Args:
       folder: a folder with a subfolder for each class; or with the subfolders `train` and `test`, each of
@@ -78,8 +79,8 @@ def image_folder(
       concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
         different.
       seed: the seed of the split, the order and the crops. The test set does not depend on it.
-      augment: random changes of the training images on the device, one after the other. `()` for images that
-        mean something else when mirrored, such as letters and arrows.
+      augment: random changes of the training images on the device, one after the other.
+        `(jd.tasks.augment.flip,)` mirrors half of them, which suits photographs, but not letters or scans.
       test_batch_size: the number of test images per batch.
       smallest_crop: the smallest fraction of an image's area that training sees. 0.08 is usual for ImageNet,
         more for small sets.
@@ -102,7 +103,8 @@ def image_folder(
       and the `mean` and `std` of the colors. `jd.data.photographs.read` makes inputs for `predict`.
 
     Raises:
-      Refused: the folder or the model cannot be read, or there are fewer than two classes.
+      Refused: the folder or the model cannot be read, there are fewer than two classes, or the images of a
+        class cannot be decoded.
     """
     if model is not None and pretrained is not None:
         raise Refused(f"model and pretrained={str(pretrained)!r} are both given: pass only one")
@@ -127,6 +129,8 @@ def image_folder(
     train = parts.pop("train")
     for part in parts.values():
         train = train.take(list_untested(train.folder, train.files, part.folder, part.files))
+    for part in (train, *parts.values()):
+        check_images(part)
     if private:
         read = [f"{len(train.classes):,} classes: {list_names(train.classes, LISTED_CLASSES)}"]
     else:

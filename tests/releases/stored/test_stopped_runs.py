@@ -26,6 +26,7 @@ from stored_runs import (
 )
 
 import jaxdist as jd
+from jaxdist.storage.stored_run import StoredRun
 
 JOBS = {run: folder for folder, (*_, runs) in MEETINGS.items() for run in runs}
 STOPPED = [
@@ -121,7 +122,15 @@ def test_a_stopped_run_opens_and_resumes_like_an_uninterrupted_run(
     if (release, name) == ("385db9b", "bfloat16_weights"):  # The changelog has this upgrade step.
         as_before = "execution=jd.Execution(master_weights=False), writers="
         config.write_text(config.read_text("utf-8").replace("writers=", as_before), "utf-8")
-    shell(*launch, "train", config, *words, "--workdir", run, "--resume", "must")
+    if name == "classes":  # The changelog has this upgrade step too.
+        as_before = "augment=(jd.tasks.augment.flip,), side="
+        config.write_text(config.read_text("utf-8").replace("side=", as_before), "utf-8")
+    train = *launch, "train", config, *words, "--workdir", run, "--resume"
+    if name == "classes" and not StoredRun.read(run).fingerprint:
+        with pytest.warns(jd.ResultWarning, match="the config has changed as a program"):
+            shell(*train, "force")
+    else:
+        shell(*train, "must")
     assert_same(then["lines"], lines(run))
     assert_same(then["end"], model_of(run))
 

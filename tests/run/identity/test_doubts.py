@@ -191,3 +191,17 @@ def test_other_evaluations_need_force_if_they_choose_the_model():
         train(make_experiment(keep=keep))
     with pytest.raises(jd.Refused, match="the data of the evaluations"):
         train(make_experiment(keep=keep, task=make_task(test=HELD_OUT + 1)))
+
+
+@pytest.mark.medium
+def test_a_late_edit_of_a_schedule_is_noticed_together_with_an_upgrade():
+    def dropping_at(step):
+        schedule = optax.piecewise_constant_schedule(0.1, {step: 0.5})
+        return make_experiment(algorithm=jd.all_reduce(optax.sgd(schedule)), steps=40)
+
+    with killed_at_first_save():
+        train(dropping_at(20))
+    upgrade("optax", "step")
+    with pytest.raises(jd.Refused, match="the training step"):
+        train(dropping_at(30))
+    assert train(dropping_at(20)).finished

@@ -134,8 +134,12 @@ def test_a_worker_without_intact_images_is_rejected(folder, tmp_path):
         for i in range(5):
             (tmp_path / name / f"{i}.jpg").write_text("<html>")
     with warnings.catch_warnings(action="ignore"):
+        images = jd.data.image_files.load(tmp_path)["train"]
+        stream = jd.data.photographs.PhotographStream(
+            images, workers=1, batch_size=2, side=8, seed=0
+        )
         with pytest.raises(jd.Refused, match="photographs of worker 0 cannot be decoded"):
-            task_of(tmp_path).stream.batch(0)
+            stream.batch(0)
         with pytest.raises(
             jd.Refused, match=r"0.jpg cannot be decoded: Pillow does not recognize its"
         ):
