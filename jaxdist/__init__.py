@@ -42,7 +42,15 @@ def _installed(package: str) -> str:
         return ""
 
 
+def _mark_start_method() -> None:
+    """See `utils/start_method.py`. An old Python could not import this, so it comes after the check."""
+    from jaxdist.utils import compat
+
+    compat.mark_default_context()
+
+
 _check(sys.version_info[:2], _installed("jax"))
+_mark_start_method()
 
 # Public names are listed in `__init__.pyi` and imported when first used: JAX takes seconds to import, and
 # `jaxdist --help` or a mistyped command need none of it.

@@ -88,7 +88,7 @@ def run(
       slices: with --topology or --on tpu-vm: the number of TPU slices (default: 1)
       volume: with --on gke-jobset: mount a PersistentVolumeClaim, as CLAIM:/PATH or CLAIM:/PATH:ro
       service_account: with --on gke-jobset: the Kubernetes service account of the pods
-      env: with --on gke-jobset: an environment variable, as NAME=VALUE
+      env: with --on gke-jobset or tpu-vm: an environment variable, as NAME=VALUE
       secret: with --on gke-jobset: a Kubernetes secret whose keys become environment variables
 
     Returns:

@@ -5,6 +5,7 @@ have time limits. The coordinator's client is private in JAX; `jaxdist.utils.com
 """
 
 import contextlib
+import functools
 import json
 import os
 import socket
@@ -12,7 +13,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -20,7 +21,7 @@ import jax
 
 from jaxdist.errors import Refused
 from jaxdist.processes.lifecycle import environment, exits, protocol, tcp_table
-from jaxdist.utils import compat, error_texts
+from jaxdist.utils import compat, error_texts, linux, patches
 from jaxdist.utils.host_cores import LOOPBACK
 
 TIMEOUT_SECONDS = 600.0  # The default time to wait for other processes.
@@ -55,8 +56,9 @@ def join() -> bool:
     Elsewhere set `JAX_COORDINATOR_ADDRESS`, `JAX_NUM_PROCESSES` and `JAX_PROCESS_ID`; under any MPI the
     address is enough. `JAX_NUM_PROCESSES=1` without an address turns the detection off.
 
-    A process that is alone on its host uses all visible GPUs. A coordinator on the
-    loopback address listens only there.
+    A process that is alone on its host uses all visible GPUs. With a coordinator on the loopback address,
+    all processes listen only there. JAX reads the files for mutual TLS from `JAX_MTLS_CERT_FILE`,
+    `JAX_MTLS_KEY_FILE` and `JAX_MTLS_CA_FILE`.
 
     If some processes do not connect within `JAXDIST_START_SECONDS` (default 300), the process prints how many
     have connected and exits. JAX would abort it instead.
@@ -77,6 +79,8 @@ def join() -> bool:
 
     seconds = environment.read_integer(protocol.START_TIMEOUT) or START_SECONDS
     is_loopback = address.startswith(LOOPBACK)
+    if is_loopback:
+        _keep_collectives_on_loopback()
     if rank == 0 and is_loopback:
         _check_port_is_free(address)
 
@@ -111,6 +115,19 @@ def join() -> bool:
     # jax.process_count() would initialize the devices of all processes together, and hang if counts differ.
     _, process_count = _get_job_rank_and_size()
     return process_count > 1
+
+
+def _keep_collectives_on_loopback() -> None:
+    """Gloo and NCCL would listen on the network address of the host, without any authentication."""
+    if linux.IS_LINUX:
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+    module = compat.gloo_module()
+    if module is not None:
+        patches.keep_until_exit(patches.replaced(module, "make_gloo_tcp_collectives", _on_loopback))
+
+
+def _on_loopback(make: Callable[..., Any]) -> Callable[..., Any]:
+    return functools.partial(make, hostname="127.0.0.1")
 
 
 def _check_no_cluster_expected() -> None:

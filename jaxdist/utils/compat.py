@@ -10,7 +10,7 @@ import sys
 import warnings
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 from jaxdist.utils.annotations import read_signature
 
@@ -61,6 +61,31 @@ def distributed_state() -> Any:
 
     fields = "client", "process_id", "num_processes", "coordinator_address"
     return _require(distributed.global_state, *fields)
+
+
+@_optional(
+    "jax._src.lib._jax.make_gloo_tcp_collectives",
+    consequence="Processes on the CPUs of one host also listen on its network address.",
+)
+def gloo_module() -> Any:
+    """The module with which JAX opens the sockets for collectives between CPUs."""
+    from jax._src import lib
+
+    return _require(vars(lib).get("_jax"), "make_gloo_tcp_collectives")
+
+
+@_optional(
+    "multiprocessing.context._default_context",
+    consequence="A DataLoader may start its processes by the fork server.",
+)
+def mark_default_context() -> Any:
+    """Gives the default start method a context object of its own, which behaves like the usual one."""
+    import multiprocessing
+
+    context = cast(Any, multiprocessing).context
+    holder = _require(vars(context).get("_default_context"), "_default_context")
+    holder._default_context = type(holder._default_context)()
+    return holder
 
 
 @_optional(

@@ -21,6 +21,8 @@ from jaxdist.utils import compat
 # By the function of `compat` that finds it: a module or an object, and the name that it loses.
 PRIVATE = {
     "distributed_state": ("jax._src", "distributed"),
+    "gloo_module": ("jax._src", "lib"),
+    "mark_default_context": ("multiprocessing", "context"),
     "orbax_client_getter": ("orbax.checkpoint", "multihost"),
     "dce_jaxpr": ("jax.interpreters.partial_eval", "dce_jaxpr"),
     "subchunking": ("orbax.checkpoint._src.arrays", "subchunking"),
@@ -110,6 +112,7 @@ def test_every_private_name_is_hidden_by_a_test_and_present_in_the_installed_ver
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.fresh_interpreter  # One name is needed when jaxdist is imported.
 @pytest.mark.parametrize("function", PRIVATE)
 def test_a_single_process_trains_saves_and_resumes_without_a_private_name(function, tmp_path):
     asked = f"\nfrom jaxdist.utils import compat\nassert compat.{function}() is None"

@@ -63,6 +63,10 @@ VARIABLES: dict[str, dict[str, str]] = {
     "Multi-host training": {
         "JAX_COORDINATOR_ADDRESS": "`HOST:PORT` of process 0. Set it where JAX cannot detect the cluster, "
         "which includes Open MPI 5 and MPICH.",
+        "JAX_COORDINATOR_BIND_ADDRESS NCCL_SOCKET_IFNAME": "Where the coordinator and NCCL listen. For the "
+        "processes of one host, jaxdist sets them to loopback.",
+        "JAX_MTLS_CERT_FILE JAX_MTLS_KEY_FILE JAX_MTLS_CA_FILE": "The files with which the coordinator and "
+        "its clients use [mutual TLS](troubleshooting.md#security).",
         "JAX_NUM_PROCESSES JAX_PROCESS_ID": "The number of processes and the index of this one. Set them "
         "unless SLURM, MPI, Kubernetes or a TPU slice provides them.",
     },

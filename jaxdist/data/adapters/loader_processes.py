@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from jaxdist.utils import linux
+from jaxdist.utils import linux, start_method
 from jaxdist.utils.job_signals import JOB_SIGNALS, block_job_signals
 
 POLL_SECONDS = 0.05
@@ -45,8 +45,7 @@ def _prefers_fork() -> bool:
 
     Its processes import the data set's module from scratch, and would miss what the program has set there.
     """
-    chosen = multiprocessing.get_start_method(allow_none=True)
-    return linux.IS_LINUX and chosen in (None, "forkserver")
+    return linux.IS_LINUX and not start_method.is_chosen()
 
 
 def iterate(loader: Any) -> Iterator[Any]:

@@ -21,6 +21,7 @@ from jaxdist.utils import linux
 # The address HOST:PORT of process 0, the number of processes, and the rank of this process. JAX defines these
 # names. SLURM, MPI and TPU slices have their own (`environment.py`, `coordinator.py`).
 COORDINATOR_ADDRESS = "JAX_COORDINATOR_ADDRESS"
+BIND_ADDRESS = "JAX_COORDINATOR_BIND_ADDRESS"  # Without it, JAX listens on every interface.
 PROCESS_COUNT = "JAX_NUM_PROCESSES"
 PROCESS_ID = "JAX_PROCESS_ID"
 # The number of CPU devices that JAX simulates in this process.

@@ -92,6 +92,7 @@ def make_environment(
     """The environment variables by which the processes of a job differ from each other."""
     return {
         protocol.COORDINATOR_ADDRESS: f"127.0.0.1:{port}",
+        protocol.BIND_ADDRESS: f"127.0.0.1:{port}",
         protocol.PROCESS_COUNT: str(processes),
         protocol.PROCESS_ID: str(process),
         protocol.RESTARTS: str(restarts),

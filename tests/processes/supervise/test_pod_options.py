@@ -81,3 +81,18 @@ def test_invalid_options_of_pods_are_rejected_in_one_line(capsys, options, words
     assert main.main([*LAUNCH, *options.split(), "--", "train", "a.py"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert words in line
+
+
+@pytest.mark.parametrize("variable", ["HF_TOKEN=hf_abcdefgh", "DATABASE=mysql://ada:abcdefgh@db/a"])
+def test_a_token_in_a_variable_is_rejected_and_not_shown(capsys, variable):
+    assert main.main([*LAUNCH, "--env", variable, "--", "python", "a.py"]) == 2
+    manifest, error = capsys.readouterr()
+    assert "write --secret" in error
+    assert "abcdefgh" not in manifest + error
+
+
+@pytest.mark.parametrize("scheduler", ["gke-jobset", "tpu-vm"])
+def test_the_files_for_mutual_tls_reach_the_hosts(capsys, scheduler):
+    options = "--on", scheduler, "--dry-run", "--env", "JAX_MTLS_KEY_FILE=/tls/own.key"
+    assert main.main(["launch", *options, "--", "python", "a.py"]) == 0
+    assert re.search("JAX_MTLS_KEY_FILE.*?/tls/own.key", capsys.readouterr().out, re.DOTALL)

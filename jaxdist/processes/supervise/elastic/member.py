@@ -15,6 +15,7 @@ from jaxdist.processes.supervise import children, diagnosis, gpus, liveness
 from jaxdist.processes.supervise.elastic import attempts, launchers
 from jaxdist.storage import file_lock
 from jaxdist.utils import terminal
+from jaxdist.utils.host_cores import LOOPBACK
 
 POLL_SECONDS = 0.05
 WRITE_SECONDS = 0.25
@@ -107,6 +108,9 @@ class Member:
                 rank, attempt.processes, attempt.number, 0, errors_folder
             )
             variables[protocol.COORDINATOR_ADDRESS] = attempt.address
+            variables[protocol.BIND_ADDRESS] = attempt.address
+            if not attempt.address.startswith(LOOPBACK):
+                del variables[protocol.BIND_ADDRESS]
             variables |= gpus.assign_gpus(rank - self.first_rank, count)
             variables[protocol.START_TIMEOUT] = seconds_to_start
             self.processes.append(self.start_child(variables))

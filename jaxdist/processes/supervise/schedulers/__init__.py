@@ -27,6 +27,7 @@ from jaxdist.processes.supervise.schedulers.job import (
     format_flag,
     list_values,
 )
+from jaxdist.utils.credentials import conceal_text, is_secret
 
 SCHEDULERS: dict[str, ModuleType] = {"tpu-vm": tpu_vm, "slurm": slurm, "gke-jobset": gke_jobset}
 HERE = ""  # No scheduler: the job runs on this host.
@@ -101,6 +102,14 @@ def _check_job(scheduler: str, job: JobSpec, user_options: Mapping[str, Any]) ->
         if user_options.get(name, 1) < 1:
             raise Refused(
                 f"{format_flag(name)} {user_options[name]}: expected a positive integer; write 2"
+            )
+    for name, _, value in (assignment.partition("=") for assignment in job.env):
+        if is_secret(name, value) or conceal_text(value) != value:
+            fix = "put it into a file on each host"
+            if "secret" in SCHEDULERS[scheduler].USES:
+                fix = f"run kubectl create secret generic NAME with {name}, and write --secret NAME"
+            raise Refused(
+                f"--env {name}: the job would show a password or a token to others; {fix}"
             )
     if job.max_restarts < 0:
         raise Refused(f"--max-restarts {job.max_restarts}: expected 0 or more; write 3")

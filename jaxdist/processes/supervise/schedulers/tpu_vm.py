@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from jaxdist.processes.supervise.schedulers.job import JobSpec, make_host_command
 
-USES = ("name", "zone", "slices")
+USES = ("env", "name", "zone", "slices")
 SUBMIT = "sh"
 CHECKOUT = "jaxdist-checkout"
 
@@ -20,9 +20,9 @@ def render_script(command: Sequence[str], job: JobSpec) -> str:
       gcloud compute tpus tpu-vm ssh demo --zone=here --worker=all
         '--command=cd jaxdist-checkout && . .venv/bin/activate && jaxdist train '"'"'a b.py'"'"''
     """
-    remote_command = (
-        f"cd {CHECKOUT} && . .venv/bin/activate && {shlex.join(make_host_command(command))}"
-    )
+    variables = ["env", *job.env] if job.env else []
+    host_command = shlex.join([*variables, *make_host_command(command)])
+    remote_command = f"cd {CHECKOUT} && . .venv/bin/activate && {host_command}"
 
     resource_type = "tpu-vm"
     host_options = ["--worker=all"]
