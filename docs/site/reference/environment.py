@@ -55,6 +55,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "JAX_COMPILATION_CACHE_DIR JAX_ENABLE_COMPILATION_CACHE": "A run keeps its compiled programs in its "
         "folder, unless the first names a cache of your own or the second is `0`.",
         "XLA_FLAGS": "Options of the XLA compiler. `jaxdist doctor` shows them.",
+        "TPU_LIBRARY_PATH": "The file of the TPU runtime, if it is not installed as the package `libtpu`.",
         "LIBTPU_INIT_ARGS": "Options of the TPU runtime. `jaxdist doctor` shows them.",
         "GLIBC_TUNABLES": "`train`, `launch`, `sweep` and `eval` add `glibc.malloc.hugetlb=1` where huge "
         "pages need it. `glibc.malloc.hugetlb=0` prevents that. For a script that trains on CPUs, set "
