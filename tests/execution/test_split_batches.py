@@ -306,9 +306,47 @@ def test_a_loss_that_takes_only_the_size_of_a_part_is_rejected():
         {"workers": 4, "algorithm": jd.local_sgd(optax.sgd(1.0), period=2)},
     ],
 )
-def test_a_group_that_no_loss_sees_whole_raises_the_users_error(options):
-    with pytest.raises(TypeError, match="cannot reshape"):
+def test_a_group_that_no_loss_sees_whole_is_rejected(options):
+    with pytest.raises(
+        jd.Refused, match="part of 4 examples at .*combining_losses.py.*cannot reshape"
+    ):
         take_step(grpo, **options)
+
+
+def test_a_model_that_takes_whole_groups_is_rejected_with_microbatches_that_work():
+    def loss_fn(params, batch):
+        return lax.map(partial(classify, params), batch["mask"].reshape(-1, 4, N)).mean()
+
+    with pytest.raises(jd.Refused, match="part of 2 examples .*; write accumulate=4$"):
+        find_plan(loss_fn, accumulate=8)
+    assert find_plan(loss_fn, accumulate=4) is None
+
+
+@pytest.mark.parametrize("limit", ["comparison", "buffer", "slice"])
+def test_experts_that_sort_their_tokens_have_no_capacity_for_each_part(limit):
+    def layer(params, x):
+        experts = (x @ params["table"]).argmax(1)
+        order = jnp.argsort(experts)
+        sizes = jnp.bincount(experts, length=N)
+        places = jnp.arange(len(x)) - (sizes.cumsum() - sizes)[experts[order]]
+        rows = x[order]
+        if limit == "comparison":
+            rows *= (places < len(x) // N)[:, None]
+        elif limit == "buffer":
+            rows = (
+                jnp.zeros((N, len(x) // N, N)).at[experts[order], places].set(rows).reshape(-1, N)
+            )
+        else:
+            rows += jnp.tile(lax.dynamic_slice_in_dim(rows, sizes[0], len(x) // N), (N, 1))
+        return x + (rows @ params["head"])[jnp.argsort(order)], None
+
+    def loss_fn(params, batch):
+        x = embed(params, batch).reshape(-1, N)
+        return lax.scan(lambda x, _: layer(params, x), x, length=2)[0].mean()
+
+    with pytest.raises(jd.Refused, match="combines different examples"):
+        find_plan(loss_fn, accumulate=2)
+    assert find_plan(loss_fn, accumulate=2, allow=KEEP) is None
 
 
 def test_rows_of_workers_that_may_drop_out_are_not_combined():
@@ -424,14 +462,15 @@ def with_prototypes(params, batch):
 def barlow_twins(params, batch):
     first, second = (encode(params, {"tokens": batch[name]}) for name in ("tokens", "labels"))
     first, second = ((x - x.mean(0)) / x.std(0) for x in (first, second))
-    return jnp.square(first.T @ second / len(first) - jnp.eye(N)).sum()
+    probe = cross_entropy(lax.stop_gradient(first) @ params["head"], batch["labels"][:, 0]).mean()
+    return jnp.square(first.T @ second / len(first) - jnp.eye(N)).sum() + probe
 
 
 @pytest.mark.parametrize(
     "loss_fn",
     [
         pytest.param(with_prototypes, marks=pytest.mark.medium),
-        pytest.param(barlow_twins, marks=pytest.mark.slow),
+        pytest.param(barlow_twins, marks=pytest.mark.medium),
     ],
 )
 def test_sums_that_are_no_batch_normalization_are_exact(loss_fn):

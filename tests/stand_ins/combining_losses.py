@@ -162,8 +162,17 @@ def by_positions(params, batch):
     return jnp.square(classify(params, batch["mask"] + table[: len(batch["mask"])])).mean()
 
 
+def centered_in_loop(params, batch):
+    def center(carry):
+        return carry[0] + 1, carry[1] - 0.5 * carry[1].mean(0)
+
+    _, x = lax.while_loop(lambda carry: carry[0] < 2, center, (0, batch["mask"]))
+    return jnp.square(classify(params, x)).mean()
+
+
 # The combination needs no weights.
 BEFORE_THE_MODEL = {
+    "loop over all rows": centered_in_loop,
     "GRPO": grpo,
     "mixup": mixup,
     "cutmix": cutmix,

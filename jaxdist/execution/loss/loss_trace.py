@@ -29,11 +29,13 @@ class Notes:
       statistics: the shapes of the running statistics that it has written.
       lost_updates: describes its changes that the next step does not see.
       shape_error: what it has raised for these shapes, if its jaxpr is derived from those for more examples.
+      least_multiple: the factor of the examples with which it raises nothing.
     """
 
     statistics: list[tuple[int, ...]] = field(default_factory=list)
     lost_updates: list[str] = field(default_factory=list)
     shape_error: Exception | None = None
+    least_multiple: int = 1
 
 
 class LossTrace(NamedTuple):

@@ -11,7 +11,7 @@ from jaxdist.execution.whole_batch.edges import Edge
 from jaxdist.execution.whole_batch.events import Mixing
 from jaxdist.execution.whole_batch.layouts import MIXED, PLAIN, Layout, Order, merge_layouts
 from jaxdist.execution.whole_batch.steps import Step
-from jaxdist.execution.whole_batch.values import Kind
+from jaxdist.execution.whole_batch.values import COMPARISONS, Kind
 from jaxdist.jaxprs import JaxprEqn
 from jaxdist.jaxprs.moved_axes import list_moved_axes
 from jaxdist.jaxprs.sources import comes_from_jax
@@ -71,6 +71,9 @@ def follow_rows(step: Step, *, is_reduction: bool) -> Passage:
         return MIXES
     if any(_get_layout(x).order is Order.MIXED for x in step.edges):
         return _follow_mixed_rows(step)
+
+    if _has_capacity(step):
+        return MIXES
 
     moved = _list_moved_operands(step)
     if name in ("concatenate", "stack") and (moved or _has_pieces(step)):
@@ -132,6 +135,26 @@ def _has_slices(step: Step) -> bool:
 
 def _has_pieces(step: Step) -> bool:
     return any(_get_layout(x).order is Order.LOOSE and _get_layout(x).piece for x in step.edges)
+
+
+def _has_capacity(step: Step) -> bool:
+    """Whether sorted rows meet a limit that grows with the batch, beyond which they may be dropped."""
+    rows = [x for x in step.edges if _get_layout(x).is_sorted and x.shapes.grows]
+    if not rows:
+        return False
+    if step.name in COMPARISONS:
+        limits = [x.value for x in step.edges if x.value.is_constant and not x.shapes.grows]
+        return step.scope.caller is None and not all(x.has_ratio(1) for x in limits)
+    if step.name.startswith("scatter"):
+        return step.edges[0].shapes.grows and len(list_moved_axes(step.equation, 0) or ()) > 1
+    if (
+        step.name not in ("gather", "dynamic_slice")
+        or rows[0] is not step.edges[0]
+        or not _has_slices(step)
+    ):
+        return False
+    lengths = [x.get_part_length(step.parts) for x in (rows[0].shapes, step.results[0])]
+    return step.grows and lengths[1] < lengths[0]
 
 
 def _makes_pairs(step: Step) -> bool:

@@ -2,6 +2,8 @@
 
 import enum
 from collections.abc import Hashable, Iterator
+from functools import reduce
+from operator import or_
 from typing import NamedTuple
 
 from jaxdist.execution.whole_batch.layouts import Layout
@@ -164,6 +166,16 @@ class Events:
                 if not isinstance(event, Doubt):
                     sources |= event.source.events
             bits = sources & ~found
+        return found
+
+    def follow_after_layers(self, value: Value) -> int:
+        """The events that reach a value without passing through a layer."""
+        found = 0
+        values = [value]
+        while values:
+            bits = reduce(or_, (x.events & ~x.behind_layers for x in values)) & ~found
+            found |= bits
+            values = [x.source for _, x in self._iterate(bits) if not isinstance(x, Doubt)]
         return found
 
     def _iterate(self, bits: int) -> Iterator[tuple[int, Event]]:

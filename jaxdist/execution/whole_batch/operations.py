@@ -7,6 +7,7 @@ import jax.numpy as jnp
 
 from jaxdist.execution.whole_batch.choices import Choices
 from jaxdist.execution.whole_batch.crossings import (
+    MIXES,
     Passage,
     find_operand_layout,
     find_row_columns,
@@ -225,7 +226,7 @@ class Operations:
         looks_up = step.name == "gather" and edges[0].is_weight and len(edges[0].shapes.whole) > 1
         if step.is_layer or (looks_up and edges[0].value.reads_weights):
             self._events.before_layers |= terms.events
-            terms = terms._replace(reads_weights=True)
+            terms = terms._replace(reads_weights=True, behind_layers=terms.events)
         is_position = terms.is_position or (not step.has_examples and any(map(_is_count, edges)))
         terms = terms._replace(
             is_constant=False, is_position=is_position, origin=origin, is_squared=is_squared
@@ -264,6 +265,9 @@ class Operations:
             has_only_positions = any(map(_is_count, rows))
         if passage.mixing is Mixing.CERTAIN and rows and has_only_positions:
             passage = Passage(PLAIN, Mixing.POSITIONS)
+        elif passage.mixing is Mixing.POSSIBLE and step.name in ("while", "pure_callback"):
+            if not (step.is_layer or any(x.value.reads_weights for x in step.edges)):
+                passage = MIXES  # It prepares the examples, which the whole batch can do.
         elif step.name == "concatenate" and passage.mixing is None and find_row_columns(step):
             passage = passage._replace(mixing=Mixing.NUMBERS)
         return passage, self.exchanges.doubt(step, passage.mixing) if passage.mixing else 0

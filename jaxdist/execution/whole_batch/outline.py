@@ -277,10 +277,12 @@ def _find_culprit(events: Events, bits: int, choices: Choices) -> Doubt | None:
 def _mark_statistics(analysis: Analysis, traces: Traces, edges: list[Edge], keep: Keep) -> int:
     """Keeps batch normalization in its part, and returns the bits of its reductions.
 
-    The same formula is a term of the loss, as in Barlow Twins, if neither a layer nor a state follows.
+    The same formula is a term of the loss, as in Barlow Twins, if it reaches the loss without a layer, unless
+    it is trained and has running statistics.
     """
     events = analysis.events
-    before_layers = events.follow(events.before_layers)
+    in_loss = events.follow_after_layers(edges[LOSS].value)
+    before_layers = events.follow(events.before_layers) & ~in_loss
     of_state = 0
     for edge, result in zip(edges, traces.results, strict=True):
         if result.role in (Role.STATE, Role.CARRIED):
@@ -294,7 +296,10 @@ def _mark_statistics(analysis: Analysis, traces: Traces, edges: list[Edge], keep
     for bits, reductions in found:
         feedback = events.select(Feedback, bits)
         sizes = [get_tapped_type(traces.whole.program, x.whole).size for x in feedback.values()]
-        if bits & before_layers or (reductions & of_state and max(sizes, default=0) > 1):
+        is_last_layer = max(sizes, default=0) > 1 and any(
+            x.source.is_trained for x in feedback.values()
+        )
+        if bits & before_layers or (reductions & of_state and is_last_layer):
             events.statistics |= sum(feedback)
             of_statistics |= reductions
     return of_statistics

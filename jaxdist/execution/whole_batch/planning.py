@@ -1,5 +1,6 @@
 """Decides how the parts of a batch compute a loss, or rejects it."""
 
+import contextlib
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -8,6 +9,7 @@ import jax
 from jaxdist.algorithms.base import State
 from jaxdist.algorithms.features.shared_model import shares_model
 from jaxdist.algorithms.local_updates import privacy
+from jaxdist.errors import Refused
 from jaxdist.execution.loss import declared_metrics
 from jaxdist.execution.loss.batch_axes import select_examples
 from jaxdist.execution.loss.loss_trace import LossTrace
@@ -74,12 +76,18 @@ def plan_loss(spec: StepSpec, split: Split, weights: Weights, inputs: Inputs) ->
     part = Part(spec, weights, inputs)
     key = id(part.trace), split  # The loss keeps its traces.
     if key not in plans:
-        planned = _make_plan(part, split)
-        error = part.trace.notes.shape_error
-        if error is not None and (planned.plan is None or planned.plan.programs.has_stand_in):
-            raise error
-        plans[key] = planned
+        is_shrunk = part.trace.notes.shape_error is not None
+        plans[key] = _plan_shrunk_loss(part, split) if is_shrunk else _make_plan(part, split)
     return plans[key]
+
+
+def _plan_shrunk_loss(part: Part, split: Split) -> Planned:
+    """The whole batch has to compute all that a part is too small for."""
+    with contextlib.suppress(Refused):
+        planned = _make_plan(part, split)
+        if planned.plan is not None and not planned.plan.programs.has_stand_in:
+            return planned
+    raise refusals.make_size_error(part) from part.trace.notes.shape_error
 
 
 def _make_plan(part: Part, split: Split) -> Planned:

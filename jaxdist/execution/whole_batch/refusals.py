@@ -92,12 +92,30 @@ def make_passes_error(part: Part, split: Split, outline: Outline) -> Refused:
 
 def make_trace_error(part: Part, split: Split, error: Exception) -> Refused:
     """The error for a loss that takes a part, but not the whole batch."""
-    cause = f"{type(error).__name__}: {error}".splitlines()[0]
+    cause = _describe_cause(error)
     return Refused(
         f"{part.trace.name} fails for the whole batch{describe_error_source(error)} ({cause}), so its sums "
         f"over the examples cannot be found, and {describe_split(part.spec, split)}; take the number of "
         f"examples from the batch, as in len(x), or if the loss is a plain mean, write allow={SPLIT_BATCH!r}"
     )
+
+
+def make_size_error(part: Part) -> Refused:
+    """The error for a loss that needs larger parts."""
+    error, times = part.trace.notes.shape_error, part.trace.notes.least_multiple
+    assert error is not None
+    accumulate = part.spec.execution.accumulate
+    advice = f"give each part {times} times as many"
+    if accumulate % times == 0:
+        advice = f"write accumulate={accumulate // times}"
+    return Refused(
+        f"{part.trace.name} fails for a part of {max(part.lengths)} examples{describe_error_source(error)} "
+        f"({_describe_cause(error)}); {advice}"
+    )
+
+
+def _describe_cause(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}".splitlines()[0]
 
 
 def make_lengths_error(part: Part) -> Refused:

@@ -60,6 +60,7 @@ class Value(NamedTuple):
       is_trained: whether it has a derivative with respect to the trained weights.
       is_affine: whether it is affine in the totals that have such a derivative.
       events: a bit for each total, feedback and doubt on which it depends directly.
+      behind_layers: those of its events that reach it only through a layer.
       reductions: a bit for each reduction over the examples from which it is computed without examples.
       layout: where the parts have their rows; None if any layout fits.
       rearranged_by: the doubts that have changed the order of its rows, unless that is undone.
@@ -83,6 +84,7 @@ class Value(NamedTuple):
     is_trained: bool = False
     is_affine: bool = True
     events: int = 0
+    behind_layers: int = 0
     reductions: int = 0
     layout: Layout | None = None
     rearranged_by: int = 0
@@ -108,9 +110,10 @@ class Value(NamedTuple):
 
 def combine(kind: Kind, operands: Sequence[Value], *, ratio: float | None = None) -> Value:
     """A value of this kind that depends on all operands."""
-    events = reductions = rearranged_by = leaves = 0
+    events = near = reductions = rearranged_by = leaves = 0
     for operand in operands:
         events |= operand.events
+        near |= operand.events & ~operand.behind_layers
         reductions |= operand.reductions
         rearranged_by |= operand.rearranged_by
         leaves |= operand.leaves
@@ -127,6 +130,7 @@ def combine(kind: Kind, operands: Sequence[Value], *, ratio: float | None = None
         is_trained=any(x.is_trained for x in operands),
         is_affine=kind is not Kind.WHOLE or all(x.is_affine for x in operands),
         events=events,
+        behind_layers=events & ~near,
         reductions=0 if has_rows else reductions,
         rearranged_by=rearranged_by if has_rows else 0,
         leaves=leaves,
