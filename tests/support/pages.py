@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+import jax
 import matplotlib
 import pytest
 
@@ -56,7 +57,7 @@ def sections(page: str) -> list[str]:
     return re.findall(r"^#+ (.*)$", FENCED.sub("", page), re.MULTILINE)
 
 
-def printed(folder: Path, *command: str) -> str:
+def printed(folder: Path, *command: str, shares_programs: bool = False) -> str:
     """What a command prints in a folder, as for a user: with one device, and `jaxdist` installed."""
     programs = folder / "bin"
     programs.mkdir(exist_ok=True)
@@ -74,6 +75,9 @@ def printed(folder: Path, *command: str) -> str:
         "HOME": str(folder),
         "MPLCONFIGDIR": matplotlib.get_cachedir(),  # or it would list all fonts again
     }
+    if shares_programs:
+        environment["JAX_COMPILATION_CACHE_DIR"] = jax.config.values["jax_compilation_cache_dir"]
+        environment["JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS"] = "0"
     result = subprocess.run(
         command, cwd=folder, env=environment, capture_output=True, text=True, check=False
     )
@@ -85,11 +89,15 @@ def outputs(page: str, folder: Path) -> Iterator[tuple[Block, str]]:
     """Runs a page in a folder, and yields each block with what it printed."""
     program: list[Block] = []
 
+    def run(code: str, *command: str) -> str:
+        # Processes on CPUs that work together hang if only some of them find a program in the cache.
+        return printed(folder, *command, shares_programs="launch" not in code)
+
     def finish_program() -> Iterator[tuple[Block, str]]:
         if program:
             source = f"\nprint({END!r})\n".join(block.code for block in program)
             (folder / "page.py").write_text(source, "utf-8")
-            parts = printed(folder, sys.executable, "page.py").split(f"{END}\n")
+            parts = run(source, sys.executable, "page.py").split(f"{END}\n")
             yield from zip(program, parts, strict=True)
             program.clear()
 
@@ -97,7 +105,7 @@ def outputs(page: str, folder: Path) -> Iterator[tuple[Block, str]]:
         if block.note in ("run", "new program"):
             yield from finish_program()
         if block.note == "run":
-            yield block, printed(folder, "bash", "-euo", "pipefail", "-c", block.code)
+            yield block, run(block.code, "bash", "-euo", "pipefail", "-c", block.code)
         elif block.note.startswith("save as "):
             (folder / block.note.removeprefix("save as ")).write_text(block.code, "utf-8")
         else:
