@@ -13,6 +13,9 @@ from jaxdist.type_aliases import PyTree
 
 def _count_classes(task: Task) -> int | None:
     check = task.check
+    # For global batches, a run has wrapped the check in a function that gets it first.
+    while isinstance(check, partial) and check.func is not check_batch and check.args:
+        check = check.args[0]
     if isinstance(check, partial) and check.func is check_batch:
         return check.keywords.get("classes")
     return None

@@ -27,14 +27,14 @@ def train(stream, folder):
         check=partial(jd.data.check_batch, classes=3),
     )
     experiment = jd.Experiment(
-        algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=6, workers=1, writers=()
+        algorithm=jd.all_reduce(optax.sgd(0.1)), task=task, steps=6, writers=()
     )
     jd.train(experiment, folder, verbose=False)
 
 
-@pytest.mark.parametrize("label", [-1, 3])
-def test_examples_in_memory_are_checked_before_the_first_step(label, tmp_path):
-    make_stream = partial(jd.data.Stream, shards=[np.arange(50)], batch_size=1)
+@pytest.mark.parametrize(("label", "shards"), [(-1, ()), (3, [np.arange(50)])])
+def test_examples_in_memory_are_checked_before_the_first_step(label, shards, tmp_path):
+    make_stream = partial(jd.data.Stream, shards=shards, batch_size=1)
     row = int(make_stream(np.arange(50)).batch(40).item())
     labels = np.zeros(50, np.int32)
     labels[row] = label

@@ -127,14 +127,13 @@ def test_files_may_differ_in_their_format_unless_the_checked_ones_hide_that(buck
 
 
 @pytest.mark.parametrize(("is_remote", "streaming"), [(False, False), (False, True), (True, True)])
-def test_a_validation_shard_is_left_out_only_if_a_pattern_adds_it_to_the_training_data(
-    folder, bucket, is_remote, streaming
-):
+def test_a_validation_shard_is_left_out_of_the_training_data(folder, bucket, is_remote, streaming):
     root = bucket.url if is_remote else folder
     with pytest.warns(jd.ResultWarning, match="not trained on: val.bin;"):
         task = make_task(f"{root}/*.bin", streaming=streaming)
     assert task.read == make_task(f"{root}/train_*.bin", streaming=streaming).read
-    make_task([f"{root}/train_00.bin", f"{root}/val.bin"], streaming=streaming)
+    with pytest.warns(jd.ResultWarning, match="not trained on: val.bin;"):
+        make_task([f"{root}/train_00.bin", f"{root}/val.bin"], streaming=streaming)
     make_task(f"{root}/train_00.bin", held_out=f"{root}/*[1l].bin", streaming=streaming)
 
 

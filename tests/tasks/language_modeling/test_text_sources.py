@@ -40,13 +40,13 @@ def test_a_title_names_no_split(tmp_path):
     assert sources.find(tmp_path).files == novels
 
 
-def test_a_test_file_is_left_out_only_if_a_pattern_adds_it(tmp_path):
+def test_a_test_file_is_left_out_whoever_expands_a_pattern(tmp_path):
     files = [tmp_path / "test.jsonl", tmp_path / "train.jsonl"]
     for file in files:
         file.write_text("{}")
-    with pytest.warns(jd.ResultWarning, match="not trained on: test.jsonl;"):
-        assert sources.find(tmp_path / "*.jsonl").files == files[1:]
-    assert sources.find(files).files == files
+    for given in (tmp_path / "*.jsonl", files):
+        with pytest.warns(jd.ResultWarning, match="not trained on: test.jsonl;"):
+            assert sources.find(given).files == files[1:]
 
 
 def test_a_held_out_part_of_the_training_text_gets_a_warning(tmp_path):
