@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from jaxdist.execution.whole_batch.events import Doubt, Events, Mixing
+from jaxdist.jaxprs import JaxprEqn
 from jaxdist.jaxprs.taps import Tap
 
 
@@ -25,6 +26,7 @@ class Choices(NamedTuple):
       gathers_for_sums: whether rows are gathered where sums of the model's outputs would go back into them.
       shares_keys: whether all parts get the same random keys, because the whole batch draws from them.
       whole: the equations that run on the whole batch, and for each whether all that follows does too.
+      causes: for those that are only there for the sake of a later equation, that equation.
       staying: those that run in each part.
       kept: those among them that have proved impossible on the whole batch.
     """
@@ -33,6 +35,7 @@ class Choices(NamedTuple):
     gathers_for_sums: bool = False
     shares_keys: bool = False
     whole: Mapping[Tap, bool] = {}
+    causes: Mapping[Tap, JaxprEqn] = {}
     staying: frozenset[Tap] = frozenset()
     kept: frozenset[Tap] = frozenset()
 
@@ -54,17 +57,20 @@ def choose_places(choices: Choices, events: Events, reached: int) -> Choices:
     crossings = Mixing.CERTAIN, Mixing.POSSIBLE, Mixing.POSITIONS, Mixing.NUMBERS
     needed = events.get_doubts(*crossings) & reached & ~staying
     demands = needed | (events.get_doubts(Mixing.NEEDS_ORDER) & reached & ~kept)
+    causes = dict(choices.causes)
     for bit, doubt in reversed(events.select(Doubt, demands).items()):
         earlier = doubt.needs & ~kept & ~_find_same_place(events, doubt)
         if earlier:  # The doubt may vanish once its operands are those of the whole batch.
             needed = needed & ~bit | earlier
+            if doubt.mixing is Mixing.CERTAIN:
+                causes |= {x.whole: doubt.equation for x in events.select(Doubt, earlier).values()}
 
     whole = dict(choices.whole)
     for bit, doubt in events.select(Doubt, needed).items():
         is_last = doubt.reads_weights and not bit & before_layers
         whole[doubt.whole] = is_last and whole.get(doubt.whole, True)
     places = {x.whole for x in events.select(Doubt, staying).values()}
-    return choices._replace(whole=whole, staying=frozenset(places - whole.keys()))
+    return choices._replace(whole=whole, causes=causes, staying=frozenset(places - whole.keys()))
 
 
 def _find_same_place(events: Events, doubt: Doubt) -> int:

@@ -85,7 +85,12 @@ class Operations:
 
         exchanges = self.exchanges
         operands = [exchanges.gather(edge, step) for edge in step.edges]
-        marks = exchanges.doubt(step, Mixing.SOLVED) if step.place in self._choices.whole else 0
+        marks = 0
+        if step.place in self._choices.whole:
+            cause = step.scope._replace(
+                caller=self._choices.causes.get(step.place, step.scope.caller)
+            )
+            marks = exchanges.doubt(step._replace(scope=cause), Mixing.SOLVED)
         if step.is_layer and any(x.shapes.grows for x in step.edges):
             marks |= exchanges.doubt(step, Mixing.UNSOLVED)
 
