@@ -446,7 +446,7 @@ def test_an_algorithm_runs_inside_a_custom_pmap(form, name):
         return algorithm.update(grads, state, key=jax.random.key(0), value=value, objective=None)
 
     step, read = (jax.pmap(f, axis_name="worker") for f in (update, algorithm.readout))
-    trainer = form.execute(algorithm, pull, workers=8)
+    trainer = form.execute(algorithm, pull, workers=8, allow="split_batch")
     state, mine = start, trainer.init(jnp.zeros(3))
     for _ in range(6):
         state, (mine, _) = step(state, TARGETS), trainer.step(mine, TARGETS)

@@ -124,7 +124,7 @@ def try_trace(spec: StepSpec, mesh: Mesh, params: Params, batch: PyTree) -> Loss
     """A trace that the step does not need, with which a check confirms a suspicion; None if it fails."""
     try:
         with ignore_warnings(), spec.axes.enter_mesh(mesh):
-            return spec.traced.trace(*_cast_arguments(spec, params, batch))
+            return spec.traced.trace(*_cast_arguments(spec, params, batch), is_part=False)
     except Exception:  # A loss may fail for other shapes or dtypes in any way.
         return None
 

@@ -194,9 +194,10 @@ def _plan_own_batches(part: Part, split: Split) -> Planned:
         whole = _trace_longest_arrays(part, times)
         if not isinstance(whole, LossTrace):
             return _make_plan(part, Split(microbatches))
-        if microbatches == 1:
-            traces = _describe_own_batches(part, split, whole, times)
-            own = _outline(part, split, traces)
+        if microbatches > 1:
+            raise refusals.make_lengths_error(part)
+        traces = _describe_own_batches(part, split, whole, times)
+        own = _outline(part, split, traces)
     if (
         own.order_reader and microbatches == 1 and part.lengths == {1}
     ):  # It takes its example with `x[0]`.

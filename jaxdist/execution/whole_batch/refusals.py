@@ -4,7 +4,7 @@ import jax
 
 from jaxdist.errors import Refused
 from jaxdist.execution.checks.allowed import refuse_unless_allowed
-from jaxdist.execution.loss.batch_axes import describe_lengths
+from jaxdist.execution.loss.batch_axes import describe_lengths, resize_shapes
 from jaxdist.execution.step_spec import StepSpec, name_workers
 from jaxdist.execution.whole_batch.events import Doubt, Feedback
 from jaxdist.execution.whole_batch.outline import Outline, Role
@@ -120,7 +120,9 @@ def _describe_cause(error: Exception) -> str:
 
 def make_lengths_error(part: Part) -> Refused:
     """The error for a batch with two lengths, in which the loss looks up rows that another part may have."""
-    return Refused(describe_lengths(part.inputs.batch, part.axes))
+    parts = part.spec.execution.accumulate
+    batch = resize_shapes(part.inputs.batch, part.axes, times=parts)
+    return Refused(describe_lengths(batch, part.axes, parts=parts))
 
 
 def reject_absent_workers(part: Part, doubt: Doubt) -> None:

@@ -52,12 +52,12 @@ class Part:
         try:
             with ignore_warnings():
                 arguments = cast_shapes(self.spec, self.weights, self.inputs._replace(batch=batch))
-                whole = self.spec.traced.trace(*arguments)
+                whole = self.spec.traced.trace(*arguments, is_part=False)
         except Exception as error:  # A loss may fail for other shapes in any way.
             return error
         if jax.tree.structure(whole.result) != jax.tree.structure(self.trace.result):
             return ValueError("it returns other metrics for more examples")
-        return whole.notes.shape_error or whole
+        return whole
 
     def describe(self, whole: LossTrace, times: int, *, has_own_keys: bool = False) -> Traces:
         """What the analysis needs. With `has_own_keys`, a key in the batch differs between the parts."""
