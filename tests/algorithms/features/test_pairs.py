@@ -131,7 +131,7 @@ ROWS = {
     "allow reproducible overlap compiler_options bucket_bytes memory_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
     "peak_flops callbacks evaluate_workers": "",
-    "save_every keep stop plateau": "",
+    "save_every keep stop plateau is_always_open": "",
 }
 
 
