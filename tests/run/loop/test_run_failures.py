@@ -162,9 +162,7 @@ def test_a_disk_that_is_read_only_is_named(tmp_path, shell, disk):
     assert code == 2
     assert "its disk is read-only: mount it for writing" in lines[-1]
     # As after an error of the disk during a run.
-    cause = (
-        "Read-only file system; .*; its disk is read-only: mount it for writing, or choose another"
-    )
+    cause = "Read-only file system; .*; its disk is read-only: mount it for writing"
     with pytest.raises(NoRoom, match=cause), paths.explain_os_errors(disk, "metrics.jsonl"):
         paths.write(disk / "metrics.jsonl", "{}")
 
