@@ -111,9 +111,9 @@ def test_recordings_of_a_test_table_are_not_trained_on_although_another_table_ha
 def test_translations_of_a_test_file_are_not_trained_on(tmp_path):
     for name in ("train.en", "train.de", "test.en", "test.de"):
         (tmp_path / name).write_text(name)
-    with pytest.warns(jd.ResultWarning, match="not trained on: test.de, test.en;"):
-        assert [*parallel_texts.load(tmp_path, ["de"]).translations["de"]] == ["train.en"]
-    parallel_texts.load(list(tmp_path.iterdir()), ["de"])
+    for files in (tmp_path, sorted(tmp_path.iterdir())):
+        with pytest.warns(jd.ResultWarning, match="not trained on: test.de, test.en;"):
+            assert [*parallel_texts.load(files, ["de"]).translations["de"]] == ["train.en"]
 
     (tmp_path / "tables").mkdir()
     for name in ("train.tsv", "test.tsv"):
