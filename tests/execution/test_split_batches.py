@@ -307,9 +307,7 @@ def test_a_loss_that_takes_only_the_size_of_a_part_is_rejected():
     ],
 )
 def test_a_group_that_no_loss_sees_whole_is_rejected(options):
-    with pytest.raises(
-        jd.Refused, match="part of 4 examples at .*combining_losses.py.*cannot reshape"
-    ):
+    with pytest.raises(jd.Refused, match="part of size 4 at .*combining_losses.py.*cannot reshape"):
         take_step(grpo, **options)
 
 
@@ -317,7 +315,7 @@ def test_a_model_that_takes_whole_groups_is_rejected_with_microbatches_that_work
     def loss_fn(params, batch):
         return lax.map(partial(classify, params), batch["mask"].reshape(-1, 4, N)).mean()
 
-    with pytest.raises(jd.Refused, match="part of 2 examples .*; write accumulate=4$"):
+    with pytest.raises(jd.Refused, match="part of size 2 .*; write accumulate=4$"):
         find_plan(loss_fn, accumulate=8)
     assert find_plan(loss_fn, accumulate=4) is None
 
@@ -502,6 +500,15 @@ def test_batch_normalization_stays_in_its_part_in_any_spelling(normalize):
         return jnp.square(normalize(encode(params, batch)) @ params["head"]).mean()
 
     assert find_plan(loss_fn, accumulate=2) is None
+
+
+def test_the_variance_of_normalized_features_is_no_batch_statistic():
+    def loss_fn(params, batch):
+        features = jax.nn.standardize(encode(params, batch), 0)
+        return jnp.square(features @ params["head"]).mean(), {"spread": (2 * features).var()}
+
+    with pytest.warns(UserWarning, match="runs the model once more"):
+        assert [*find_plan(loss_fn, accumulate=2).outline.from_totals] == [1]
 
 
 class Encoder(nnx.Module):

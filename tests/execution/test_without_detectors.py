@@ -14,7 +14,7 @@ if sys.argv[1] == "without":
     stub.Finding = object
     stub.TracedStep = mock.Mock
     stub.watch_loss = lambda loss_fn, layout, notes: loss_fn
-    stub.find_mistakes = stub.find_split_effects = lambda step: []
+    stub.find_mistakes = lambda step: []
 
 import jax.numpy as jnp, numpy as np, optax
 from flax import nnx

@@ -64,6 +64,10 @@ class Normalizations:
             if step.name in SCALES and sums & self._squares:
                 self._scales[origin] |= operand.events
 
+    def is_complete(self, origin: Hashable, events: int) -> bool:
+        """Whether a copy of an array is normalized, so that its own sums are no statistics of that array."""
+        return bool(events & self._shifts.get(origin, 0) and events & self._scales.get(origin, 0))
+
     def list_found(self) -> list[tuple[int, int]]:
         """The bits of the feedback, and those of the reductions, of each normalization."""
         origins = self._shifts.keys() & self._scales.keys()

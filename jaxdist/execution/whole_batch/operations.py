@@ -226,6 +226,8 @@ class Operations:
         self._mark_offsets(operands)
 
         terms = combine(Kind.EXAMPLES, [*operands, Value(is_constant=True, events=doubt)])
+        if self.normalizations.is_complete(origin, terms.events):
+            origin = step.place
         if terms.rearranged_by:
             self._events.meetings.add(terms.rearranged_by | doubt)
         looks_up = step.name == "gather" and edges[0].is_weight and len(edges[0].shapes.whole) > 1

@@ -109,7 +109,7 @@ def make_size_error(part: Part) -> Refused:
     if accumulate % times == 0:
         advice = f"write accumulate={accumulate // times}"
     return Refused(
-        f"{part.trace.name} fails for a part of {max(part.lengths)} examples{describe_error_source(error)} "
+        f"{part.trace.name} fails for a part of size {max(part.lengths)}{describe_error_source(error)} "
         f"({_describe_cause(error)}); {advice}"
     )
 
