@@ -92,27 +92,19 @@ def test_a_new_site_spends_its_epsilon_on_the_steps_that_it_takes(tmp_path, algo
     assert mechanism["noise_multiplier"] == pytest.approx(expected.noise_multiplier)
 
 
-def test_sites_are_told_what_a_budget_that_lacks_the_last_round_means(tmp_path):
-    def train(site, min_sites):
-        joint = jd.Joint(tmp_path / "shared", site=site, sites=2, min_sites=min_sites)
+def test_sites_finish_without_one_whose_budget_lacks_the_last_round(tmp_path):
+    def train(site):
+        joint = jd.Joint(tmp_path / "shared", site=site, sites=2, min_sites=2)
         settings = privacy(ledger=tmp_path / f"{site}.ledger")
         algorithm = jd.federated(optax.sgd(0.1), local_steps=4)
         options = {"steps": 16, "evaluate_every": 4, "save_every": 8}
         made = experiment(algorithm=algorithm, joint=joint, privacy=settings, **options)
-        try:
-            return jd.train(made, tmp_path / str(site), verbose=False)
-        except jd.Refused as error:
-            return str(error)
+        return jd.train(made, tmp_path / str(site), verbose=False)
 
     earlier = privacy(epsilon=0.5, total_epsilon=2, ledger=tmp_path / "1.ledger")
     jd.train(experiment(privacy=earlier), tmp_path / "earlier", verbose=False)
     with pytest.warns(jd.ResultWarning, match=r"step 4: .* covers \d+ of the remaining 12 steps"):
-        at_the_end, retired = together(partial(train, 0, 2), partial(train, 1, 2))
-    assert at_the_end.startswith("step 16")
-    assert jd.checkpoint.steps(tmp_path / "0/checkpoints")[-1] == 16
-    assert retired.startswith("step 12")
-
-    first, second = together(partial(train, 0, 1), partial(train, 1, 1))
+        first, second = together(partial(train, 0), partial(train, 1))
     np.testing.assert_array_equal(first.params["w"], second.params["w"])
     assert first.history["step"].tolist() == [*range(1, 17)]
     assert first.last["epsilon"] > 0

@@ -230,9 +230,7 @@ def test_sigterm_to_one_or_all_processes_saves_one_common_step(whole, tmp_path, 
     assert 7 <= step < 40
     last = runs.events(folder)[-1]
     assert (last["event"], last["step"]) == ("stopped", step), "steps are left"
-    assert (
-        f"stopped and saved step {step}, by a signal to one of the processes; run the same" in err
-    )
+    assert f"saved step {step}, by a signal to one of the processes; to continue, run the" in err
     assert step_folders.steps(folder / "checkpoints")[-1] == step
     assert nobody_left(pids.values())
     code, out, err = runs.ended(runs.launch(config, folder, *SLOWLY))
