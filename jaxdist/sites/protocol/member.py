@@ -45,7 +45,7 @@ MAX_MISSED_RETURNS = 3
 
 
 class Outcome(NamedTuple):
-    """How a site continues.
+    """How a site continues. Its processes send this to each other as JSON.
 
     Attributes:
       position: what its checkpoints store from now on.
@@ -55,7 +55,7 @@ class Outcome(NamedTuple):
       seconds: how long to train, if rounds are timed.
       is_interrupted: whether it has to save and end, although the training is not over.
       error: why; empty if it was asked to stop.
-      error_type: the exception for that message, which determines the exit code.
+      lacks_sites: whether that is because it has waited in vain for other sites.
     """
 
     position: Position
@@ -65,7 +65,12 @@ class Outcome(NamedTuple):
     seconds: float = 0.0
     is_interrupted: bool = False
     error: str = ""
-    error_type: type[Refused] = Refused
+    lacks_sites: bool = False
+
+    @property
+    def error_type(self) -> type[Refused]:
+        """The exception for its error, which determines the exit code."""
+        return SitesMissing if self.lacks_sites else Refused
 
 
 class Member:
@@ -143,10 +148,8 @@ class Member:
             except retirement.BudgetSpent:
                 yield from self._retire()
         except Interrupted as error:
-            kind = SitesMissing if isinstance(error, requests.WaitedInVain) else Refused
-            return Outcome(
-                self._position, self._step, is_interrupted=True, error=str(error), error_type=kind
-            )
+            outcome = Outcome(self._position, self._step, is_interrupted=True, error=str(error))
+            return outcome._replace(lacks_sites=isinstance(error, requests.WaitedInVain))
 
         now = yield requests.Now()
         self._steps_began_at = now
