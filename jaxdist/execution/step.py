@@ -186,9 +186,8 @@ def prepare_loss(
     """The three arguments of this worker's loss for a `step_key`, and the result of `legacy_keys.masks`."""
     loss_key = jax.random.fold_in(key, worker.global_index())
     weights, inputs = _loss_arguments(spec, state, batch)
-    if (
-        spec.traced.has_ragged_dot and not spec.alone
-    ):  # JAX can only map it over all operands at once.
+    # JAX can map `ragged_dot` only over all of its operands at once.
+    if spec.traced.has_ragged_dot and not spec.alone:
         weights = jax.tree.map(lambda x: jax.lax.select(worker.index() >= 0, x, x), weights)
     inputs, key_masks = _fold_worker_into_keys(spec, weights, inputs)
     inputs = inputs._replace(loss_scale=loss_scaling.read_scale(state, spec.initial_scale))

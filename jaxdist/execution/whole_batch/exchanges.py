@@ -33,7 +33,8 @@ class Exchanges:
         """Records a doubt about an equation, or about the one around it, and returns its bit."""
         site = step.site
         if step.scope.misaligned_by and mixing is Mixing.CERTAIN:
-            mixing, needs = Mixing.NEEDS_ORDER, step.scope.misaligned_by
+            mixing = Mixing.NEEDS_ORDER
+            needs = step.scope.misaligned_by
         rows = [x for x in site.edges if x.value.kind is not Kind.SHARED]
         operands = combine(Kind.EXAMPLES, [x.value for x in rows])
         earlier = self.events.get_doubts(Mixing.CERTAIN, Mixing.POSSIBLE, Mixing.SOLVED)

@@ -34,7 +34,7 @@ def add_parts(
     spec: StepSpec, state: State, weights: Weights, inputs: Inputs, key: jax.Array, active: Active
 ) -> Inputs:
     """The inputs of one worker with what its loss needs of the whole batch."""
-    rows, _, plan = plan_loss(spec, find_split(spec, state), weights, inputs)
+    rows, plan = plan_loss(spec, find_split(spec, state), weights, inputs)
     if plan is None and not rows:
         return inputs
     zero = jnp.int32(0)

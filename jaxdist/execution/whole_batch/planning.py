@@ -34,12 +34,10 @@ class Planned(NamedTuple):
 
     Attributes:
       rows: the path in aux and the axis of each array that has a row for each example.
-      outline: that of the loss; None if there is no whole batch.
       plan: None if the mean of the parts is right.
     """
 
     rows: declared_metrics.RowAxes = ()
-    outline: Outline | None = None
     plan: Plan | None = None
 
 
@@ -137,10 +135,10 @@ def _outline(part: Part, split: Split, traces: Traces, keep: Keep = Keep.NOTHING
 def _finish(part: Part, split: Split, traces: Traces, outline: Outline) -> Planned:
     rows = part.find_rows(traces.whole)
     if not (outline.from_totals or outline.feedback):
-        return Planned(rows, outline)
+        return Planned(rows)
     whole = traces.whole.program if traces.is_larger else None
     programs = Programs(outline, part.trace.program, whole)
-    return Planned(rows, outline, Plan(split, part.trace.result, outline, programs))
+    return Planned(rows, Plan(split, part.trace.result, outline, programs))
 
 
 def _trace_more_examples(part: Part, times: int) -> LossTrace | None:
@@ -175,7 +173,7 @@ def _plan_separate_losses(part: Part, split: Split) -> Planned:
     doubts = outline.events.select(Doubt, outline.of_others).values()
     if has_two_lengths and any(x.reads_order and x.mixing is Mixing.CERTAIN for x in doubts):
         raise refusals.make_lengths_error(part)
-    return _finish(part, Split(split.microbatches), traces, outline)._replace(outline=None)
+    return _finish(part, Split(split.microbatches), traces, outline)
 
 
 def _plan_own_batches(part: Part, split: Split) -> Planned:
@@ -188,9 +186,8 @@ def _plan_own_batches(part: Part, split: Split) -> Planned:
     traces = _describe_own_batches(part, split, whole, times)
     own = _outline(part, split, traces)
 
-    if (
-        own.order_reader and len(part.lengths) > 1
-    ):  # It looks up class weights, or the nodes of a graph.
+    # Such a loss looks up class weights, or the nodes of a graph.
+    if own.order_reader and len(part.lengths) > 1:
         whole = _trace_longest_arrays(part, times)
         if not isinstance(whole, LossTrace):
             return _make_plan(part, Split(microbatches))
@@ -198,9 +195,8 @@ def _plan_own_batches(part: Part, split: Split) -> Planned:
             raise refusals.make_lengths_error(part)
         traces = _describe_own_batches(part, split, whole, times)
         own = _outline(part, split, traces)
-    if (
-        own.order_reader and microbatches == 1 and part.lengths == {1}
-    ):  # It takes its example with `x[0]`.
+    # Such a loss takes its single example with `x[0]`.
+    if own.order_reader and microbatches == 1 and part.lengths == {1}:
         return _make_plan(part, Split(1))
 
     doubt = own.order_reader or next(iter(own.solved), None)

@@ -102,7 +102,8 @@ def make_trace_error(part: Part, split: Split, error: Exception) -> Refused:
 
 def make_size_error(part: Part) -> Refused:
     """The error for a loss that needs larger parts."""
-    error, times = part.trace.notes.shape_error, part.trace.notes.least_multiple
+    error = part.trace.notes.shape_error
+    times = part.trace.notes.least_multiple
     assert error is not None
     accumulate = part.spec.execution.accumulate
     advice = f"give each part {times} times as many"
