@@ -173,39 +173,40 @@ def _check_votes(joint: Joint, outer: OuterStep, workers: int) -> None:
         )
 
 
-def list_warnings(joint: Joint, algorithm: Algorithm) -> list[str]:
-    """Warnings about combinations that `check_joint` lets pass because release 0.2.0 accepted them."""
+def check_common_model(joint: Joint, algorithm: Algorithm) -> None:
+    """Rejects sites that are about to train. `check_joint` must not, because stored runs have to open."""
     outer = algorithm.outer_step
     assert outer is not None, "see check_joint"
-    warnings = []
     if algorithm.features.eval_params is not None and not outer.averages_memory and joint.sites > 1:
-        warnings.append(
+        raise Refused(
             "the sites end with different models, because jd.with_eval_params reads the state "
             'of the optimizer, which each site keeps to itself; write jd.local_sgd(..., memory="averaged")'
         )
     if outer.reducer is not None and "median" in str(outer.reducer) and joint.sites < 3:
-        warnings.append(
+        raise Refused(
             f"jd.robust.{outer.reducer} withstands no faulty site among {joint.sites}; use three"
         )
-    return warnings
 
 
-def describe_other_masks(joint: Joint, algorithm: Algorithm, state: PyTree) -> str:
-    """The error for sites that would prune different weights; empty if they choose from the common model."""
+def check_masks(joint: Joint, algorithm: Algorithm, state: PyTree) -> None:
+    """Rejects sites that would prune different weights, because they do not choose from the common model."""
     outer = algorithm.outer_step
     assert outer is not None, "see check_joint"
     nodes = jax.tree.leaves(state, lambda x: isinstance(x, Interval))
     intervals = [x.steps for x in nodes if isinstance(x, Interval)]
     if joint.sites == 1 or not intervals:
-        return ""
+        return
     problem = "the sites would prune different weights, and end with different models"
     if outer.fragments or joint.topology is not None or not joint.is_lockstep:
-        return f"{problem}; leave out jd.pruning, or else fragments, topology, quorum and round_seconds"
+        raise Refused(
+            f"{problem}; leave out jd.pruning, or else fragments, topology, quorum and round_seconds"
+        )
     other = [steps for steps in intervals if steps % outer.period]
-    if not other:
-        return ""
-    every = max(round(other[0] / outer.period), 1) * outer.period
-    return f"{problem}, because every={other[0]} is no multiple of the period; write every={every}"
+    if other:
+        every = max(round(other[0] / outer.period), 1) * outer.period
+        raise Refused(
+            f"{problem}, because every={other[0]} is no multiple of the period; write every={every}"
+        )
 
 
 def _check_topology(joint: Joint, topology: Topology, algorithm: Algorithm) -> None:

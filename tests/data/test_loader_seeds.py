@@ -1,4 +1,4 @@
-"""A DataLoader needs no generator, and gets a warning if its batches are incomplete or cannot be repeated."""
+"""A DataLoader needs no generator, repeats its augmentations, and gets a warning if a batch is incomplete."""
 
 import random
 
@@ -67,11 +67,20 @@ def test_order_and_augmentations_follow_the_global_seed(torch, options):
     assert read(1) == read(1) != read(2)
 
 
-def test_random_augmentations_without_processes_get_a_warning(torch):
-    for draw in (torch.randn, np.random.mtrand.rand, lambda n: np.full(n, random.random())):
-        loader = torch.utils.data.DataLoader(range(8), 4, collate_fn=lambda _, draw=draw: draw(4))
-        with pytest.warns(jd.ResultWarning, match="num_workers=1"):
-            read_steps(loader, [0])
+def test_random_augmentations_are_the_same_with_and_without_processes(torch):
+    class Noisy(torch.utils.data.Dataset):
+        def __len__(self):
+            return 8
+
+        def __getitem__(self, index):
+            return np.array([torch.rand(()).item(), np.random.mtrand.rand(), random.random()])
+
+    state = random.getstate()
+    serial = read_steps(torch.utils.data.DataLoader(Noisy(), 4), [0, 1, 2])
+    assert random.getstate() == state
+    assert len(set(serial)) == 36
+    assert read_steps(torch.utils.data.DataLoader(Noisy(), 4), [2]) == serial[24:]
+    assert read_steps(torch.utils.data.DataLoader(Noisy(), 4, num_workers=1), [0, 1, 2]) == serial
 
 
 def test_one_rank_of_a_distributed_sampler_is_rejected(torch):
@@ -134,10 +143,12 @@ def test_the_error_for_dropped_examples_names_the_collate_function(torch):
     assert "drop_last" not in str(error.value)
 
 
-def test_an_evaluation_that_draws_random_numbers_without_processes_gets_a_warning(torch):
+def test_an_evaluation_without_processes_draws_the_same_numbers_in_every_pass(torch):
     loader = torch.utils.data.DataLoader(range(8), 4, collate_fn=lambda _: torch.randn(4))
-    with pytest.warns(jd.ResultWarning, match="metrics differ from one pass to the next"):
-        assert len(list(jd.tasks.evaluation.batched(loader)())) == 2
+    batches = jd.tasks.evaluation.batched(loader)
+    first = np.ravel(list(batches()))
+    assert len(set(first)) == 8
+    np.testing.assert_array_equal(np.ravel(list(batches())), first)
 
 
 def test_an_evaluation_may_draw_numbers_that_change_nothing(torch):

@@ -1,6 +1,7 @@
 """Runs and sites with `jd.DPSGD`: their noise, their budget, and what they reject."""
 
 import dataclasses
+import hashlib
 import json
 import shutil
 from functools import partial
@@ -265,19 +266,34 @@ def test_a_gradient_whose_norm_overflows_gets_a_warning(tmp_path):
     [
         ({"ledger": None}, False, 'if this is their only training, write ledger="none"$'),
         ({"total_epsilon": 3}, False, "in every training on these data$"),
-        ({"ledger": None}, True, "has its ledger in .*ledgers$"),
-        ({}, True, "has its ledger in .*ledgers$"),
+        ({"ledger": None}, True, "in every training on these data$"),
+        ({}, True, "in every training on these data$"),
     ],
 )
-def test_a_training_has_to_say_where_it_counts(options, is_site, fix, tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    (tmp_path / "jaxdist" / "ledgers").mkdir(parents=True)
+def test_a_training_has_to_say_where_it_counts(options, is_site, fix, tmp_path):
     fields = {"privacy": privacy(**options)}
     if is_site:
         fields["joint"] = jd.Joint(tmp_path / "shared", site=0, sites=1)
         fields["algorithm"] = jd.federated(optax.sgd(0.1), local_steps=2)
     with pytest.raises(jd.Refused, match=f"only a ledger can count.*{fix}"):
         jd.train(experiment(**fields), tmp_path / "run", verbose=False)
+
+
+@pytest.mark.medium
+def test_the_ledger_that_a_site_had_without_naming_it_still_counts(tmp_path, monkeypatch):
+    def train(ledger, folder):
+        joint = jd.Joint(tmp_path / "shared", site=0, sites=1)
+        algorithm = jd.federated(optax.sgd(0.1), local_steps=2)
+        made = experiment(privacy=privacy(ledger=ledger), joint=joint, algorithm=algorithm)
+        jd.train(made, tmp_path / folder, verbose=False)
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    digest = hashlib.sha256(bytes(tmp_path / "shared")).hexdigest()[:16]
+    (tmp_path / "jaxdist/ledgers").mkdir(parents=True)
+    train(tmp_path / f"jaxdist/ledgers/{digest}-site-0.json", "first")
+    shutil.rmtree(tmp_path / "shared")
+    with pytest.raises(jd.Refused, match="total_epsilon"):
+        train(tmp_path / "named.ledger", "second")
 
 
 @pytest.mark.medium

@@ -7,7 +7,6 @@ import pytest
 
 import jaxdist as jd
 from jaxdist.run.checks.cohort import check_cohort
-from jaxdist.run.checks.task import check_start
 
 SGD, DRAWN = optax.sgd(0.1), jd.cohort(400, 4, 3)
 WEIGHTED = jd.federated(SGD, local_steps=5, clients=400, seed=3, client_weights=np.arange(1, 401))
@@ -28,9 +27,8 @@ def task(visit, shards=400):
 )
 def test_a_run_rejects_a_stream_of_other_clients_where_it_matters(cohort, period):
     other = task(lambda step: cohort(step // period))
-    trainer = jd.execute(WEIGHTED, other.loss_fn, workers=4)
     with pytest.raises(jd.Refused, match=r"the same clients and seed.*step // 5"):
-        check_start(other, trainer, seed=0, is_new=True)
+        check_cohort(WEIGHTED, other)
     check_cohort(jd.federated(SGD, local_steps=5, clients=400, seed=3), other)
     check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5)))
     check_cohort(WEIGHTED, task(lambda step: 399 - DRAWN(step // 5)))
@@ -56,16 +54,7 @@ def test_equal_weights_and_clients_that_share_a_shard_are_not_rejected():
     check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5) // 2, 200))
 
 
-@pytest.mark.slow
-def test_a_stored_run_with_other_clients_resumes_with_a_warning(tmp_path, monkeypatch):
-    def train(steps):
-        made = jd.Experiment(algorithm=WEIGHTED, task=task(DRAWN), steps=steps, workers=4)
-        return jd.train(made, tmp_path, log=str)
-
+def test_a_run_with_other_clients_is_rejected(tmp_path):
+    experiment = jd.Experiment(algorithm=WEIGHTED, task=task(DRAWN), steps=5, workers=4)
     with pytest.raises(jd.Refused, match="the same clients and seed"):
-        train(5)
-    with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("jaxdist.run.checks.task.check_cohort", lambda *_, **__: None)
-        train(5)
-    with pytest.warns(UserWarning, match="the same clients and seed"):
-        assert train(10).step == 10
+        jd.train(experiment, tmp_path, log=str)

@@ -3,19 +3,18 @@
 import copy
 import itertools
 import sys
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import jax
 
-from jaxdist.data.adapters import loader_checks, loader_processes
+from jaxdist.data.adapters import loader_processes
 from jaxdist.data.adapters.reading import fingerprint
 from jaxdist.data.adapters.source_stream import arrays
+from jaxdist.data.parallel import global_generators
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
-from jaxdist.utils import result_warnings
 
 NAME = "the loader of an evaluation"
 
@@ -40,29 +39,32 @@ def make_batches(loader: Any) -> Callable[[], Iterator[PyTree]]:
         _check_whole_data_set(loader)
         loader = _copy_with_short_batch(_copy_without_shuffling(loader))
         if not loader.num_workers:
-            return partial(_read_and_check_once, loader, is_checked=threading.Event())
+            is_random = cache(partial(_is_random, loader))
+            return lambda: _read_seeded(loader) if is_random() else _read_batches(loader)
     return partial(_read_batches, loader)
 
 
-def _read_and_check_once(loader: Any, *, is_checked: threading.Event) -> Iterator[PyTree]:
-    """Warns in the first pass if a batch draws random numbers, and differs when it is read again."""
+def _is_random(loader: Any) -> bool:
+    """Whether the first batch draws random numbers, and differs when it is read again."""
+
+    def digest_first_batch() -> Any:
+        return fingerprint([*itertools.islice(_read_batches(loader), 1)], name=NAME)
+
+    states = global_generators.read_generator_states()
+    digest = digest_first_batch()
+    return global_generators.read_generator_states() != states and digest_first_batch() != digest
+
+
+def _read_seeded(loader: Any) -> Iterator[PyTree]:
+    """Reads a loader without processes so that it draws the same numbers in every pass."""
     batches = _read_batches(loader)
-    if not is_checked.is_set():
-        is_checked.set()
-        states = loader_checks.read_generator_states()
-        first = [*itertools.islice(batches, 1)]
-        if first and loader_checks.read_generator_states() != states:
-            digest = fingerprint(first, name=NAME)
-            batches = _read_batches(loader)
-            first = [*itertools.islice(batches, 1)]
-            if fingerprint(first, name=NAME) != digest:
-                result_warnings.warn(
-                    "the DataLoader of an evaluation draws random numbers, which are not seeded with "
-                    "num_workers=0, so its metrics differ from one pass to the next; write "
-                    "DataLoader(..., num_workers=1)"
-                )
-        yield from first
-    yield from batches
+    for number in itertools.count():
+        with global_generators.keep_global_generators():
+            global_generators.seed_example([number])
+            batch = next(batches, None)
+        if batch is None:
+            return
+        yield batch
 
 
 def _read_batches(loader: Any) -> Iterator[PyTree]:

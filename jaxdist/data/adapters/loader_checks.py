@@ -1,24 +1,15 @@
-"""Finds PyTorch DataLoaders that omit or repeat examples, or whose batches a run cannot use or repeat."""
+"""Finds PyTorch DataLoaders that omit or repeat examples, or whose batches a run cannot use."""
 
 import itertools
-import random
-import sys
-from collections.abc import Callable, Collection, Iterator, Sequence, Sized
+from collections.abc import Collection, Iterator, Sequence, Sized
 from typing import Any
 
 import jax
-import numpy as np
 
 from jaxdist.data.adapters.loader_processes import is_data_loader
 from jaxdist.data.adapters.reading import fingerprint
 from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
-
-RANDOM_TRAINING = (
-    "the DataLoader draws random numbers for its examples, which are not seeded with num_workers=0, so its "
-    "batches cannot be repeated and this run may not resume; write DataLoader(..., num_workers=1), and start "
-    "a new run"
-)
 
 
 def check_ranks(loaders: Sequence[Any]) -> None:
@@ -72,33 +63,3 @@ def check_sharding(batches: Iterator[Any], loader: Any, *, name: str) -> Iterato
             )
         yield from first_batches
     yield from batches
-
-
-class RandomnessCheck:
-    """Wraps a function that loads a batch, and warns if its first call draws from a global generator.
-
-    These generators cannot be seeded for each example here, because all threads of the program share them.
-    """
-
-    def __init__(self, load: Callable[[Any], Any]) -> None:
-        self._load = load
-        self._is_checked = False
-
-    def __call__(self, source: Any) -> Any:
-        """Loads a batch."""
-        if self._is_checked:
-            return self._load(source)
-
-        states = read_generator_states()
-        batch = self._load(source)
-        self._is_checked = True
-        if read_generator_states() != states:
-            warn(RANDOM_TRAINING)
-        return batch
-
-
-def read_generator_states() -> tuple[object, ...]:
-    """The states of the global generators of PyTorch, NumPy and `random`, to compare."""
-    torch_state = sys.modules["torch"].get_rng_state().numpy().tobytes()
-    numpy_state = jax.tree.leaves(np.random.mtrand.get_state(legacy=False))
-    return random.getstate(), [np.asarray(x).tolist() for x in numpy_state], torch_state

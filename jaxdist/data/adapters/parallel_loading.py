@@ -1,4 +1,4 @@
-"""Loads the batches of coming steps in the worker processes of a PyTorch DataLoader."""
+"""Loads the batches of a PyTorch DataLoader by step, with a seed for the augmentation of each example."""
 
 import itertools
 import sys
@@ -11,7 +11,11 @@ import numpy as np
 
 from jaxdist.data.adapters import loader_processes
 from jaxdist.data.adapters.source_stream import Share
-from jaxdist.data.parallel.global_generators import seed_global_generators
+from jaxdist.data.parallel.global_generators import (
+    keep_global_generators,
+    read_generator_states,
+    seed_global_generators,
+)
 from jaxdist.data.randomness import generator
 
 Indices = Callable[[int], Sequence[Any]]
@@ -38,19 +42,22 @@ class RequestSampler:
         """Draws the seed from which PyTorch derives `get_worker_info().seed`."""
         return int(generator(*self._seed, self.first_step, 1).integers(2**63))
 
+    def make_request(self, step: int, share: Share | None) -> Request:
+        """The request of a step, for the rows of a share or for all."""
+        indices = self._indices(step)
+        rows = np.arange(len(indices))
+        # The stream rejects a batch that cannot be divided when it reaches that step.
+        if share is not None and len(indices) % share.parts == 0:
+            rows = share.select_rows(len(indices)).ravel()
+        seeds = generator(*self._seed, step).integers(2**32, size=(len(indices), 3))
+        return Request([indices[row] for row in rows.tolist()], seeds[rows].tolist())
+
     def __iter__(self) -> Iterator[Request]:
-        for step in itertools.count(self.first_step):
-            indices = self._indices(step)
-            rows = np.arange(len(indices))
-            # The stream rejects a batch that cannot be divided when it reaches that step.
-            if self.share is not None and len(indices) % self.share.parts == 0:
-                rows = self.share.select_rows(len(indices)).ravel()
-            seeds = generator(*self._seed, step).integers(2**32, size=(len(indices), 3))
-            yield Request([indices[row] for row in rows.tolist()], seeds[rows].tolist())
+        return (self.make_request(step, self.share) for step in itertools.count(self.first_step))
 
 
 class RequestDataset:
-    """Maps a request to its batch, in a worker process."""
+    """Maps a request to its batch."""
 
     def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any]) -> None:
         self.dataset = dataset
@@ -73,6 +80,39 @@ class RequestDataset:
             seed_global_generators(*seeds)
             examples.append(dataset[index])
         return self._collate_fn(examples)
+
+
+class SerialReader:
+    """As `ParallelReader`, for a loader without processes.
+
+    All threads share the global generators, so they are seeded only for a data set that draws from them.
+    """
+
+    def __init__(
+        self, loader: Any, indices: Indices, *, seed: Sequence[int], load: Callable[[Any], Any]
+    ) -> None:
+        self._sampler = RequestSampler(indices, seed)
+        self._dataset = RequestDataset(loader.dataset, loader.collate_fn)
+        self._load = load
+        self._is_random: bool | None = None
+
+    def __call__(self, step: int, share: Share | None = None) -> Any:
+        """Returns the batch of a step, or a share of its rows."""
+        request = self._sampler.make_request(step, share)
+        if self._is_random is None:
+            with keep_global_generators():
+                states = read_generator_states()
+                batch = self._load(request.indices)
+                self._is_random = read_generator_states() != states
+            if not self._is_random:
+                return batch
+        if not self._is_random:
+            return self._load(request.indices)
+        with keep_global_generators():
+            return self._dataset[request]
+
+    def close(self) -> None:
+        """There are no processes to end."""
 
 
 class ParallelReader:

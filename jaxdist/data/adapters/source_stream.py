@@ -42,23 +42,23 @@ class Indexed(NamedTuple):
       indices: `indices(step)` -> the indices of the examples of that step, in order.
       load: `load(indices)` -> these examples, leaves `[examples, ...]`. The row of an example must not depend
         on the others.
-      parallel_reader: a `ParallelReader` that loads the shares of coming steps, in place of `load`.
+      reader: `reader(step, share)` loads a share of a step with seeded augmentations, in place of `load`.
     """
 
     indices: Callable[[int], Sequence[Any]]
     load: Callable[[Sequence[Any]], PyTree]
-    parallel_reader: Any = None
+    reader: Any = None
 
     def __call__(self, step: int) -> PyTree:
         """The whole batch of a step."""
-        if self.parallel_reader is not None:
-            return self.parallel_reader(step)
+        if self.reader is not None:
+            return self.reader(step)
         return self.load(self.indices(step))
 
     def close(self) -> None:
         """Ends the processes that load examples, if there are any."""
-        if self.parallel_reader is not None:
-            self.parallel_reader.close()
+        if self.reader is not None:
+            self.reader.close()
 
 
 @dataclass(frozen=True, eq=False)
@@ -189,10 +189,10 @@ class SourceStream:
         if isinstance(read, Indexed) and len(indices := read.indices(step)) % self.parts == 0:
             share = Share(self.parts, *taken)
             places = share.select_rows(len(indices))
-            if read.parallel_reader is None:
+            if read.reader is None:
                 part = read.load([indices[i] for i in places.ravel().tolist()])
             else:
-                part = read.parallel_reader(step, share)
+                part = read.reader(step, share)
             batch, axes = self._as_rows(part, step)
             self._check_shapes(batch, step, source, is_fixed, missing=len(indices) - places.size)
             check_share(examples, len(indices) // self.parts, self._batch_sizes)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from jaxdist.data.adapters import loader_checks, loader_processes
-from jaxdist.data.adapters.parallel_loading import ParallelReader
+from jaxdist.data.adapters.parallel_loading import ParallelReader, SerialReader
 from jaxdist.data.adapters.reading import Reader, epochs
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, list_sources
 from jaxdist.data.randomness import generator
@@ -46,9 +46,9 @@ def from_torch(loader: Any, *, workers: int | None = None, batch_axes: Any = 0) 
     positioned, and is iterated over epoch by epoch. To resume, the first continues with fresh batches and a
     warning, and the second is read up to the step. Its processes live as long as the stream.
 
-    In these processes, the global generators of PyTorch, NumPy and `random` are seeded for each example (for
-    each batch, if the data set has `__getitems__`), so a resumed run repeats random augmentations. With
-    `num_workers=0` nothing is seeded, and a data set that draws from them gets a warning.
+    For a loader that is read by index, the global generators of PyTorch, NumPy and `random` are seeded for
+    each example (for each batch, if the data set has `__getitems__`), so a resumed run repeats random
+    augmentations, with any `num_workers`.
 
     One loader gives global batches. For a trainer with `workers=N`, give the same argument here, and worker i
     gets the i-th slice of each batch. Or pass a list with one loader per worker, each with a `Subset` or a
@@ -309,20 +309,18 @@ def _indexed(loader: Any, indices: Callable[[int], list[Any]], *, seed: Sequence
 
     Any other function may look at the whole batch, for example to pad it to its longest sentence.
     """
-    parallel_reader = None
-    if loader_processes.has_processes(loader):
-        parallel_reader = ParallelReader(loader, indices, seed=seed)
-
     load = partial(_collated, loader)
-    if loader_processes.is_data_loader(loader) and not loader.num_workers:
-        load = loader_checks.RandomnessCheck(load)
+    reader = None
+    if loader_processes.has_processes(loader):
+        reader = ParallelReader(loader, indices, seed=seed)
+    elif loader_processes.is_data_loader(loader):
+        reader = SerialReader(loader, indices, seed=seed, load=load)
 
+    indexed = Indexed(indices, load, reader)
     torch: Any = sys.modules.get("torch.utils.data")
     if loader.collate_fn in (np.stack, getattr(torch, "default_collate", np.stack)):
-        return Indexed(indices, load, parallel_reader)
-    if parallel_reader is not None:
-        return parallel_reader
-    return lambda step: load(indices(step))
+        return indexed
+    return reader or indexed.__call__
 
 
 def _collated(loader: Any, indices: Sequence[Any]) -> Any:

@@ -24,6 +24,13 @@ def keep_global_generators() -> Iterator[None]:
         yield
 
 
+def read_generator_states() -> tuple[object, ...]:
+    """The states of the global generators of PyTorch, NumPy and `random`, to compare."""
+    torch_state = sys.modules["torch"].get_rng_state().numpy().tobytes()
+    numpy_state = [np.asarray(x).tobytes() for x in np.random.mtrand.get_state()]
+    return random.getstate(), numpy_state, torch_state
+
+
 def seed_global_generators(python_seed: int, numpy_seed: int, torch_seed: int) -> None:
     """Takes one seed for each library: all three use the Mersenne Twister, and would draw alike."""
     random.seed(python_seed)

@@ -8,14 +8,13 @@ from jaxdist.algorithms.base import Algorithm
 from jaxdist.data.stream import Stream
 from jaxdist.errors import Refused
 from jaxdist.tasks.base import Task
-from jaxdist.utils.result_warnings import warn
 
 
-def check_cohort(algorithm: Algorithm, task: Task, *, is_new: bool = True) -> None:
+def check_cohort(algorithm: Algorithm, task: Task) -> None:
     """Rejects a stream that would train a client's weight or state on the examples of another.
 
     The stream may number the clients in another order. If clients share fewer shards, or a client has
-    several, that may be on purpose. A run that is not new gets only a warning, because it must resume.
+    several, that may be on purpose.
     """
     pool, stream = algorithm.bank, task.stream
     if pool is None or pool.drawn is None or not isinstance(stream, Stream) or stream.visit is None:
@@ -44,7 +43,4 @@ def check_cohort(algorithm: Algorithm, task: Task, *, is_new: bool = True) -> No
                 f"visit=lambda step: cohort(step // {period})"
             )
         if shares and (moves or len(stream.shards) >= pool.clients):
-            if is_new:
-                raise Refused(message)
-            warn(message)
-            return
+            raise Refused(message)

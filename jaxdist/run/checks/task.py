@@ -29,7 +29,6 @@ from jaxdist.execution.sharding import sharded_init
 from jaxdist.execution.sharding.sharded_init import TracedParams, param_shapes
 from jaxdist.execution.trainer import Trainer
 from jaxdist.run.batch_loading import local_only
-from jaxdist.run.checks.cohort import check_cohort
 from jaxdist.run.checks.labels import check_stored_labels
 from jaxdist.run.evaluation.metric_checks import Traced, check_first_batches
 from jaxdist.tasks.base import Task
@@ -111,7 +110,7 @@ def check_start(
       trainer: decides which rows this process loads, and over which mesh axes a worker is spread.
       seed: the seed of the key for `task.init`.
       needs_values: whether the initial parameters are needed, and not only their shapes.
-      is_new: whether the run has no checkpoint; see `check_cohort`.
+      is_new: whether the run has no checkpoint, so that its stored labels are checked too.
 
     Raises:
       Refused: the first batch is not fit for training, or an evaluation returns the wrong type. Exceptions in
@@ -120,7 +119,6 @@ def check_start(
     axes = trainer.spec.axes
     # Restores the working directory: a function that changes it must not move the run's folder.
     with contextlib.chdir("."):
-        check_cohort(trainer.algorithm, task, is_new=is_new)
         only = local_only(task.stream, trainer)
         loaded = task.stream.batch(0, **only)
         _check_batch_axes(task.stream, trainer.spec.execution.batch_axes, loaded)

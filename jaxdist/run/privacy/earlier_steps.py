@@ -1,5 +1,6 @@
 """Finds the ledger of a run, and checks it against the run's checkpoint and the shared folder."""
 
+import hashlib
 import os
 import secrets
 from collections.abc import Mapping
@@ -7,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from jaxdist.dp_sgd.budget import Budget
-from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps, merge_entries
+from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps, merge_entries, read
 from jaxdist.dp_sgd.settings import DPSGD, NO_LEDGER
 from jaxdist.errors import Refused
 from jaxdist.run.loop.preparing import PreparedRun
@@ -42,13 +43,28 @@ def _check_without_ledger(settings: DPSGD, joint: Joint | None) -> None:
         if settings.ledger == NO_LEDGER:
             return
         fix += f'; if this is their only training, write ledger="{NO_LEDGER}"'
-
-    state = home.state_folder()
-    if joint is not None and state and (state / "ledgers").is_dir():
-        fix += f"; a site that has trained without naming one has its ledger in {state / 'ledgers'}"
     raise Refused(
         f"every training on the same data adds to their epsilon, which only a ledger can count; {fix}"
     )
+
+
+def add_unnamed_ledgers(
+    stored: Ledger | None, joint: Joint | None, checkpoint_extra: Mapping[str, Any]
+) -> Ledger | None:
+    """Adds what a site has spent up to release 0.8.0, which counted in the user's state folder."""
+    state = home.state_folder()
+    if joint is None or not state:
+        return stored
+    root = joint.root if paths.is_remote(joint.root) else joint.root.resolve()
+    digest = hashlib.sha256(os.fsencode(str(root))).hexdigest()[:16]
+    inherited_name = (checkpoint_extra.get(PRIVACY) or {}).get("file")
+    for name in filter(None, [f"{digest}-site-{joint.site}.json", inherited_name]):
+        unnamed = read(state / "ledgers" / name)
+        if unnamed and stored and stored.entries:
+            stored = stored._replace(entries=merge_entries(stored.entries, unnamed.entries))
+        elif unnamed:
+            stored = unnamed
+    return stored
 
 
 def as_extra(budget: Budget, path: Path | None) -> dict[str, Any]:

@@ -141,6 +141,7 @@ class PrivacyHook:
     def _plan(self, run: PreparedRun) -> list[Any]:
         """The first four fields of the `Budget`, as JSON for the other processes."""
         stored = self._ledger_file.ledger if self._ledger_file else None
+        stored = earlier_steps.add_unnamed_ledgers(stored, self._experiment.joint, run.extra)
         training, spent, seen = earlier_steps.merge_run(
             run, self._settings, self._ledger_path, stored
         )

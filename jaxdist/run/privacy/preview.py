@@ -33,6 +33,7 @@ def preview_statement(config: Config, folder: Path | None) -> str:
 
     path = earlier_steps.find_ledger_path(experiment.privacy, joint, folder)
     stored = ledger.read(path) if path else None
+    stored = earlier_steps.add_unnamed_ledgers(stored, joint, extra)
     training, spent, seen = earlier_steps.merge_checkpoint(extra, experiment.privacy, path, stored)
     spent = own_limits.choose_limits(config, spent, stored)
     # A site does not repeat the steps that it has sent, unless a continuation has undone them.

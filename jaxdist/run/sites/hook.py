@@ -12,7 +12,6 @@ from jaxdist.errors import Refused
 from jaxdist.execution import outer_on_host
 from jaxdist.processes import first_process
 from jaxdist.processes.context import RunContext
-from jaxdist.processes.first_process import warn_in_first_process
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.loop import overwrite
@@ -20,7 +19,7 @@ from jaxdist.run.loop.hooks import HookResult
 from jaxdist.run.loop.prepared_run import PreparedRun
 from jaxdist.run.loop.preparing import EarlierRun
 from jaxdist.run.sites import continued_run, input_encoding, protocol_setup, registration
-from jaxdist.run.sites.local_counts import describe_local_counts
+from jaxdist.run.sites.local_counts import check_local_counts
 from jaxdist.run.sites.shared_evaluation import SharedEvaluation, prefix_pooled
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites import checks
@@ -181,7 +180,9 @@ class SiteHook:
 
     def register(self, run: PreparedRun, shapes: PyTree) -> None:
         """Records the experiment in the shared folder, or compares it with the record there."""
-        self._check_common_model(run)
+        checks.check_common_model(self._joint, run.experiment.algorithm)
+        checks.check_masks(self._joint, run.experiment.algorithm, run.state)
+        check_local_counts(run)
         self._protocol = protocol_setup.make_protocol_config(
             run.experiment, self._joint, run.meter.examples
         )
@@ -193,18 +194,6 @@ class SiteHook:
             self._position,
             self._summaries,
         )
-
-    def _check_common_model(self, run: PreparedRun) -> None:
-        """Rejects new sites that would not end with the same, correct model. Stored ones only warn."""
-        problems = checks.list_warnings(self._joint, run.experiment.algorithm)
-        problems.append(describe_local_counts(run))
-        problems.append(
-            checks.describe_other_masks(self._joint, run.experiment.algorithm, run.state)
-        )
-        for problem in filter(None, problems):
-            if run.origin != "checkpoint" and self._joint.continue_at is None:
-                raise Refused(problem)
-            warn_in_first_process(problem)
 
     def move_into_run_folder(self) -> None:
         """Moves what `register` has written for this site to a run folder whose old run is removed."""

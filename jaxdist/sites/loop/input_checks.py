@@ -21,6 +21,7 @@ from jaxdist.execution import program
 from jaxdist.execution.checks.arguments import check_algorithm
 from jaxdist.jaxprs import digests
 from jaxdist.processes.first_process import warn_in_first_process
+from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites import checks
 from jaxdist.sites.exchange import sketches
 from jaxdist.sites.exchange.site_workers import SiteWorkers
@@ -53,6 +54,7 @@ def check_settings(joint: Joint, algorithm: Algorithm, steps: int) -> None:
         joint, algorithm, steps=steps, workers=getattr(joint, "sites", 1), clock=None
     )
     assert outer is not None, "check_joint has checked it"
+    checks.check_common_model(joint, algorithm)
 
     local_state_type = algorithm.rooms[-1] if algorithm.rooms else None
     fields = getattr(local_state_type, "_fields", ())
@@ -155,42 +157,52 @@ def warn_of_half_precision(params: Params) -> None:
         )
 
 
+def check_statistics(model: Any, untrained: Untrained) -> None:
+    """Rejects weights that are named like statistics, because only the user knows what they are."""
+    suspects = [x for x in _name_floats(model, untrained)[Role.TRAINED] if STATISTICS.search(x)]
+    if suspects:
+        raise Refused(
+            f"some weights are named like running statistics ({_summarize(suspects)}), and an outer "
+            'momentum can make a variance negative; hand over {"params": ..., "batch_stats": ...}, name '
+            "the statistics with jd.Site(..., mutable=...), or write mutable=[] if they are trained"
+        )
+
+
 def report_roles(model: Any, untrained: Untrained, log: Log) -> None:
-    """Says which arrays are taken for weights, and warns of those that are named like statistics."""
+    """Says which arrays are taken for weights."""
+    names = _name_floats(model, untrained)
+    log(
+        f"the outer optimizer takes these arrays for weights: {_summarize(names[Role.TRAINED])}; "
+        f"statistics: {_summarize(names[Role.MUTABLE])}; frozen: {_summarize(names[Role.FROZEN])}"
+    )
+
+
+def _name_floats(model: Any, untrained: Untrained) -> dict[Role, list[str]]:
     names: dict[Role, list[str]] = defaultdict(list)
     for entry, array in list_entries(split(model, untrained)):
         if jnp.issubdtype(jnp.result_type(array), jnp.inexact):
             names[entry.role].append(format_path(entry.path) or "the model")
-    weights = names[Role.TRAINED]
-    log(
-        f"the outer optimizer takes these arrays for weights: {_summarize(weights)}; statistics: "
-        f"{_summarize(names[Role.MUTABLE])}; frozen: {_summarize(names[Role.FROZEN])}"
-    )
-
-    suspects = [name for name in weights if STATISTICS.search(name)]
-    if suspects:
-        warn_in_first_process(
-            f"some weights are named like running statistics ({_summarize(suspects)}), and an outer "
-            'momentum can make a variance negative; hand over {"params": ..., "batch_stats": ...}, or name '
-            "the statistics with jd.Site(..., mutable=...)"
-        )
+    return names
 
 
-def warn_of_counters(model: Any, untrained: Untrained) -> None:
-    """Names the mutable integers, other than those of random streams, when a loop has skipped steps."""
-    counters = [
-        format_path(entry.path)
+def read_mutable_integers(model: Any, untrained: Untrained) -> dict[str, int]:
+    """The mutable integers of a model by their paths, other than those of random streams."""
+    return {
+        format_path(entry.path): int(whole_array(array))
         for entry, array in list_entries(split(model, untrained))
         if entry.role == Role.MUTABLE
         and jnp.issubdtype(jnp.result_type(array), jnp.integer)
+        and not jnp.ndim(array)
         and not is_kind(entry.variable, "RngState")
-    ]
-    if counters:
-        warn_in_first_process(
-            f"the loop continues at another step, and its mutable integers do not ({_summarize(counters)}); "
-            "if they count steps, as in Haiku's BatchNorm, set them to site.step after join and sync, or the "
-            "statistics of all sites will be wrong"
-        )
+    }
+
+
+def warn_of_counters(counters: list[str]) -> None:
+    """At step 0, nothing tells a count of steps from another integer."""
+    warn_in_first_process(
+        f"the loop begins at a later step, and its mutable integers do not ({_summarize(counters)}); if they "
+        "count steps, as in Haiku's BatchNorm, set them to site.step after join"
+    )
 
 
 def _summarize(names: list[str]) -> str:

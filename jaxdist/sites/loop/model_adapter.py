@@ -1,6 +1,6 @@
 """Moves the model of a user's loop into the state of one worker for an exchange, and back."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import jax
@@ -146,23 +146,10 @@ class ModelAdapter:
     def write(self, arrays: Arrays, model: Any) -> Any:
         """The model with these arrays, placed like its own. NNX modules are updated in place."""
         flat = flatten(model)
-        structure = flat.structure
         values = [leaf.value for leaf in flat.leaves]
         for i, position in self.locate_arrays(flat).items():
             values[position] = _place_like(arrays.pop(i), values[position])
-        new = structure.merge(values)
-        if structure.graph is None:
-            return new
-
-        from flax import nnx
-
-        old_nodes = jax.tree.leaves(model, is_module)
-        new_nodes = jax.tree.leaves(new, is_module)
-        pairs = list(zip(old_nodes, new_nodes, strict=True))
-        for old, module in pairs:
-            if is_module(old):
-                nnx.update(old, nnx.state(module))
-        return structure.outer.unflatten([old if is_module(old) else x for old, x in pairs])
+        return _replace_values(model, flat, values)
 
     def _get_rows(self, state: State) -> Arrays:
         rows = self._trained.arrays(partition.inner_state(state).local.params)
@@ -182,6 +169,36 @@ class ModelAdapter:
         view = self._layout.mutable
         mutable = view.build({**view.arrays(state.local.mutable), **rows})
         return state._replace(local=state.local._replace(mutable=mutable))
+
+
+def add_to_arrays(model: Any, paths: Collection[str], number: int) -> Any:
+    """The model with a number added to some of its arrays. NNX modules are updated in place."""
+    if not paths:
+        return model
+    flat = flatten(model)
+    values = [leaf.value for leaf in flat.leaves]
+    for i, entry in enumerate(flat.entries):
+        if format_path(entry.path) in paths:
+            # It may be unsigned.
+            values[i] = values[i] + number if number > 0 else values[i] - -number
+    return _replace_values(model, flat, values)
+
+
+def _replace_values(model: Any, flat: Flat, values: list[Any]) -> Any:
+    structure = flat.structure
+    new = structure.merge(values)
+    if structure.graph is None:
+        return new
+
+    from flax import nnx
+
+    old_nodes = jax.tree.leaves(model, is_module)
+    new_nodes = jax.tree.leaves(new, is_module)
+    pairs = list(zip(old_nodes, new_nodes, strict=True))
+    for old, module in pairs:
+        if is_module(old):
+            nnx.update(old, nnx.state(module))
+    return structure.outer.unflatten([old if is_module(old) else x for old, x in pairs])
 
 
 def _describe_type(x: Any) -> str:

@@ -27,7 +27,6 @@ from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
-from jaxdist.sites import checks
 from jaxdist.sites.exchange import draft_terms, outer_state_files, protocol_config
 from jaxdist.sites.exchange.driver import NoEvaluation
 from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, lock_site
@@ -80,7 +79,8 @@ class Site:
         With None, the former is stored in the shared folder. A site needs one for error feedback, to sign,
         and for a later `continue_from` of `jd.Joint`.
       mutable: the arrays that hold statistics instead of weights, as in `jd.execute`. The sites average
-        those of a floating-point type. Flax's batch statistics need not be named.
+        those of a floating-point type. Flax's batch statistics need not be named. `[]` says that there are
+        none, although some weights are named like them.
       frozen: the arrays that never change, as in `jd.execute`. They are compared once, and never sent.
       meaning: values that must be equal at all sites that declare them, as in `jd.tasks.Task`.
       snapshot_periods: how often the outer state is stored in the shared folder, unless rounds are timed. A
@@ -166,6 +166,7 @@ class Site:
                 f'jd.Site(..., workdir="runs/site{joint.site}")'
             )
         self._untrained = roles.make_untrained(mutable, frozen, average=False)
+        self._has_declared_roles = mutable != ()
         self._workdir = None if workdir is None else paths.folder(workdir)
         self._keep_outer_states = check_period("keep_outer_states", keep_outer_states, least=0)
 
@@ -179,7 +180,6 @@ class Site:
         self._state: State | None = None  # None while the site is closed.
         self._is_checked = False
         self._has_warned_of_schedules = False
-        self._has_skipped = False
 
     @property
     def state(self) -> dict[str, int]:
@@ -229,6 +229,8 @@ class Site:
             )
 
         input_checks.check_model(model)
+        if not self._has_declared_roles:
+            input_checks.check_statistics(model, self._untrained)
         open_sites.close_predecessor(self._joint)
         with self._enter_exchange():
             model, step, is_stopping = self._resume(
@@ -506,7 +508,8 @@ class Site:
         )  # Only now is the training sure to have a name.
         self._training = checkpoint_state.identify_training(shared)
         self._check_earlier_starts(shared, checkpoint)
-        self._report_setup(model, shapes)
+        input_checks.report_roles(model, self._untrained, self._log)
+        input_checks.warn_of_half_precision(shapes)
 
         # The frozen arrays have been compared, and from now on only the loop holds them.
         self._frozen = input_checks.sketch_frozen(model, self._untrained)
@@ -550,12 +553,6 @@ class Site:
         on_first_process(lambda: None, partial(Transport(shared, site).run, check))
         if self._workdir is not None and (shared.signer or self._config.has_feedback):
             on_first_process(lambda: None, partial(input_checks.claim_workdir, self._workdir, site))
-
-    def _report_setup(self, model: Any, shapes: Params) -> None:
-        input_checks.report_roles(model, self._untrained, self._log)
-        for warning in checks.list_warnings(self._joint, self._algorithm):
-            warn_in_first_process(warning)
-        input_checks.warn_of_half_precision(shapes)
 
     def _start_exchange(
         self, workers: SiteWorkers, position: Position, shared: Shared, context: RunContext
@@ -628,17 +625,25 @@ class Site:
         if step != self.step:
             with jax.transfer_guard("allow"):
                 opt_state, doubt = shift_schedules(opt_state, self.step, step)
+                model = self._shift_counters(model, step)
             if doubt and not (self.is_done or self._has_warned_of_schedules):
                 self._has_warned_of_schedules = True
                 warn_in_first_process(
                     f"the loop continues at step {step} instead of {self.step}, but any schedules "
                     f"in its optimizer may not, because jd.Site {doubt}; compute them from site.step"
                 )
-            if not (self.is_done or self._has_skipped):
-                self._has_skipped = True
-                input_checks.warn_of_counters(model, self._untrained)
             self.step = step
         return model if opt_state is None else (model, opt_state)
+
+    def _shift_counters(self, model: Any, step: int) -> Any:
+        """Moves the mutable integers that count the steps, as those of Haiku's BatchNorm do."""
+        integers = input_checks.read_mutable_integers(model, self._untrained)
+        counters = [path for path, value in integers.items() if value == self.step]
+        if self.step:
+            return model_adapter.add_to_arrays(model, counters, step - self.step)
+        if counters and not self.is_done:
+            input_checks.warn_of_counters(counters)
+        return model
 
 
 def _leave_training(workdir: Path) -> None:

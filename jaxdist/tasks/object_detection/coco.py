@@ -22,6 +22,10 @@ from jaxdist.utils.result_warnings import warn
 
 __all__ = ["BoxedFiles", "load"]
 
+# More boxes without an area than both of these are no slips of a hand, but have another format.
+TOLERATED_BOXES = 5
+TOLERATED_SHARE = 0.05
+
 # The lists of a file, and what each entry needs.
 NEEDED = {
     "images": ("id", "file_name", "width", "height"),
@@ -130,7 +134,7 @@ def load(
 
     Raises:
       Refused: a file or folder cannot be read or has another format, none of its images is in the folder, or
-        none of its boxes is in an image.
+        many of its boxes are not in their images.
     """
     root, file = (home.expand_home(os.fspath(path)) for path in (folder, annotations))
     content = _content(file)
@@ -156,9 +160,12 @@ def load(
     kept = boxes.area(box) > 0
     if lost := len(marked) - int(kept.sum()):
         why = "they have no area in their image, or no category"
-        if not kept.any():
+        # Their objects would be learned as background. A category may have been removed on purpose.
+        broken = sum(x["category_id"] in label_of for x in marked) - int(kept.sum())
+        if not kept.any() or broken > max(TOLERATED_BOXES, TOLERATED_SHARE * len(marked)):
             raise Refused(
-                f"{file}: no box can be used: {why}; write bbox as left, upper, width and height in pixels"
+                f"{file}: {lost} of {len(marked)} boxes cannot be used: {why}; write bbox as left, upper, "
+                "width and height in pixels"
             )
         _warn(f"{file}: {lost} of {len(marked)} boxes are left out: {why}")
     return BoxedFiles(

@@ -66,7 +66,7 @@ def detection(
     split: Split = "iid",
     concentration: float = 0.1,
     seed: int = 0,
-    mirror: bool = True,
+    mirror: bool = False,
     smallest_crop: float = 0.35,
     test_batch_size: int = 50,
     test_pictures: int | None = None,
@@ -97,7 +97,8 @@ def detection(
       concentration: the concentration of the Dirichlet split; smaller values make the workers' data more
         different.
       seed: the seed of the split, the order, the crops and the pages. The test set does not depend on it.
-      mirror: whether to mirror half of your images. Digits are not mirrored.
+      mirror: whether to mirror half of your images, which helps unless left and right differ, as in text
+        and scans.
       smallest_crop: the smallest fraction of an image's area that training sees.
       test_batch_size: the number of test images per batch.
       test_pictures: the number of test images to use. None means all, and 200 pages of digits.

@@ -65,6 +65,26 @@ def conceal_rare_classes(label: Mapping[str, Any]) -> dict[str, Any]:
     return {**label, "classes": {x: n for x, n in label["classes"].items() if n >= FEWEST}}
 
 
+def mark_personal_rows(cells: Cells, rows: np.ndarray, persons: Sequence[Cells]) -> np.ndarray:
+    """Marks those of some rows whose text, or whose column of numbers, only a few persons have.
+
+    >>> texts = Cells("text", np.array([0] * 5 + [1] * 5), ["flu", "rabies"])
+    >>> patients = Cells("number", np.array([1.0, 2, 3, 4, 5, 6, 6, 6, 6, 6]))
+    >>> mark_personal_rows(texts, np.arange(10), [patients]).nonzero()[0].tolist()
+    [5, 6, 7, 8, 9]
+    """
+    has_value = ~cells.missing()[rows]
+    groups = np.where(has_value, cells.values[rows] + 1 if cells.kind == "text" else 1, 0)
+    is_personal = np.zeros(len(rows), bool)
+    for person in persons:
+        _, numbers = np.unique(person.values[rows], return_inverse=True)
+        # A row without an identifier is a person of its own.
+        numbers = np.where(person.missing()[rows], len(rows) + np.arange(len(rows)), numbers)
+        pairs = np.unique(groups.astype(np.int64) * 2 * len(rows) + numbers)
+        is_personal |= np.bincount(pairs // (2 * len(rows)))[groups] < FEWEST
+    return is_personal & has_value
+
+
 def may_be_personal(cells: Cells, rows: np.ndarray) -> bool:
     """Whether the mean of a column may reveal one person, as a phone number does that few rows repeat."""
     values = cells.values[rows][~cells.missing()[rows]]

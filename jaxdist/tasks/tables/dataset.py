@@ -29,6 +29,7 @@ from jaxdist.tasks.tables.concealment import (
     conceal,
     describe_undeclared,
     is_concealed,
+    mark_personal_rows,
     may_be_personal,
 )
 from jaxdist.tasks.tables.held_out_rows import hold_out_rows
@@ -166,10 +167,10 @@ def load(
         identifiers = find_identifiers(
             inputs, drop=options.drop, categories=with_coded.categories, numbers=options.numbers
         )
+    persons = [inputs[column] for column in identifiers]
     strata = strata_of(cells)
     if held_out is None:
         used = [x for column, x in inputs.items() if column not in identifiers]
-        persons = [inputs[column] for column in identifiers]
         held_out = hold_out_rows(used, strata, branches, seed=seed, identifiers=persons)
     elif test is not source or sheets[0].path:  # Whoever passes one frame twice wants no split.
         strata = np.where(held_out_checks.mark_tested_rows(joined, held_out), -1, strata)
@@ -178,6 +179,7 @@ def load(
     not_shareable = _describe_undeclared(joined.columns, name, options)
     if is_shared and not_shareable:
         raise Refused(not_shareable)
+    protected = persons if options.has_other_owners else []
     own_summaries = {}
     for column, x in inputs.items():
         if column in identifiers:
@@ -185,14 +187,16 @@ def load(
         elif options.has_other_owners and may_be_personal(x, train):
             own_summaries[column] = fitting.empty_summary(x, train)
         else:
-            own_summaries[column] = fitting.summary(x, train)
+            is_personal = mark_personal_rows(x, train, protected)
+            own_summaries[column] = fitting.summary(x, train[~is_personal])
+    shared_rows = train[~mark_personal_rows(cells, train, protected)]
     sites = exchange(
         COLUMNS,
         {
             "names": mine.names,
             "train": [len(rows) for rows in mine.train],
             "test": [len(rows) for rows in mine.test],
-            "label": labels.summary(cells, train),
+            "label": labels.summary(cells, shared_rows),
             "missing": sorted(conceal(str(mark)) for mark in options.missing),
             "columns": own_summaries,
         },
@@ -206,7 +210,8 @@ def load(
         notes.append(f"rows without {name} are left out: {without:,}")
     targets = labels.targets(cells, predicted)
     unknown = train[targets[train] < 0] if predicted.classes else train[:0]
-    if unknown.size and cells.kind == "text" and np.bincount(cells.values[unknown]).max() < FEWEST:
+    _, counts = np.unique(cells.values[np.intersect1d(unknown, shared_rows)], return_counts=True)
+    if unknown.size and cells.kind == "text" and (counts < FEWEST).all():
         # The names of these classes have stayed at this site.
         mine = mine._replace(train=[rows[targets[rows] >= 0] for rows in mine.train])
         notes.append(

@@ -399,6 +399,15 @@ def test_resources_that_a_scheduler_would_misread_are_rejected(capsys, options, 
     assert words in refused(capsys, "--dry-run", "--on", *options, command=AFAR)
 
 
+def test_the_pods_of_a_script_need_a_volume_or_a_bucket(capsys):
+    script = ["python", "train.py"]
+    for options in ([], ["--volume", "data:/data:ro"]):
+        line = refused(capsys, "--on", "gke-jobset", "--dry-run", *options, command=script)
+        assert "pods lose their files" in line
+    for options in (["--volume", "data:/data"], ["--env", "WORKDIR=gs://bucket/run"]):
+        assert pod_of(printed(capsys, "--on", "gke-jobset", *options, command=script))
+
+
 def test_every_site_runs_a_script_as_it_is_and_restarts_it_only_on_request(capsys, tmp_path):
     script = ["python", "a b.py", "--workdir", "gs://bucket/run", "--resume", "never"]
     text = printed(capsys, "--on", "gke-jobset", command=script)

@@ -1,11 +1,13 @@
 """Sites that prune have to choose their zeros from the common model."""
 
+import contextlib
+
 import jax.numpy as jnp
 import optax
 import pytest
 
 import jaxdist as jd
-from jaxdist.sites.checks import describe_other_masks
+from jaxdist.sites.checks import check_masks
 
 
 @pytest.mark.parametrize(
@@ -16,5 +18,5 @@ def test_sites_prune_only_after_an_outer_step(tmp_path, every, options, fix):
     optimizer = optax.chain(optax.clip(1), jd.pruning.magnitude(optax.sgd(0.1), 0.5, every=every))
     algorithm = jd.diloco(optimizer, optax.sgd(1.0), period=30)
     joint = jd.Joint(tmp_path, site=0, sites=2, **options)
-    problem = describe_other_masks(joint, algorithm, optimizer.init(jnp.ones((2, 2))))
-    assert fix in problem if fix else not problem
+    with pytest.raises(jd.Refused, match=fix) if fix else contextlib.nullcontext():
+        check_masks(joint, algorithm, optimizer.init(jnp.ones((2, 2))))

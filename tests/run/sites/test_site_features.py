@@ -141,13 +141,13 @@ def test_a_schedule_free_optimizer_fits_its_own_record_and_that_of_a_release(tmp
 
 
 @pytest.mark.slow
-def test_evaluated_parameters_are_the_same_at_all_sites_or_a_warning_says_how(tmp_path):
+def test_evaluated_parameters_are_the_same_at_all_sites_or_an_error_says_how(tmp_path):
     def algorithm(**memory):
         local = jd.local_sgd(optax.contrib.schedule_free_sgd(0.1), period=PERIOD, **memory)
         return jd.with_eval_params(local, optax.contrib.schedule_free_eval_params)
 
-    (warning,) = checks.list_warnings(jd.Joint(tmp_path, site=0, sites=2), algorithm())
-    assert 'write jd.local_sgd(..., memory="averaged")' in warning
+    with pytest.raises(jd.Refused, match='memory="averaged"'):
+        checks.check_common_model(jd.Joint(tmp_path, site=0, sites=2), algorithm())
     given = {"algorithm": algorithm(memory="averaged"), "lines": []}
     left, right = joint_jobs.together(*(site(tmp_path, number, 2, **given) for number in (0, 1)))
     np.testing.assert_array_equal(left, right)
@@ -160,8 +160,8 @@ def test_a_median_needs_three_sites_and_its_quorum_in_every_round():
     assert [checks.choose_min_sites(x, algorithm.outer_step, {}) for x in joints] == [4, 3, 4]
     with pytest.raises(jd.Refused, match="write min_sites=3"):
         joint_jobs.experiment(algorithm, steps=1, joint=dataclasses.replace(joints[0], min_sites=2))
-    (warning,) = checks.list_warnings(jd.Joint("shared", site=0, sites=2), algorithm)
-    assert "use three" in warning
+    with pytest.raises(jd.Refused, match="use three"):
+        checks.check_common_model(jd.Joint("shared", site=0, sites=2), algorithm)
 
 
 class Masked(nnx.Module):

@@ -167,11 +167,15 @@ def test_the_residual_follows_a_message_that_counts_while_its_loop_is_away(tmp_p
     assert final["a"].tolist() == [18 / 4, 16 / 4]
 
 
-def test_a_counter_that_misses_skipped_steps_gets_a_warning(tmp_path):
-    model = {**START, "counter": jnp.int32(0)}
-    train(make_site(tmp_path, mutable="counter", stop=lambda: True), model=model)
-    with pytest.warns(jd.ResultWarning, match=r"mutable integers do not \(counter\)"):
-        train(make_site(tmp_path, mutable="counter"), model=model, step=1)
+def test_a_counter_of_steps_skips_them_too_and_another_integer_does_not(tmp_path):
+    mutable = ["counter", "other"]
+    model = {**START, "counter": jnp.int32(0), "other": jnp.int32(7)}
+    stopped = make_site(tmp_path, mutable=mutable, stop=lambda: True)
+    train(stopped, model=model)
+    with make_site(tmp_path, mutable=mutable, stop=lambda: True) as site:
+        model, _ = site.join({**model, "counter": jnp.int32(1)}, (), step=1)
+    assert (model["counter"], model["other"]) == (site.step, 7)
+    assert site.step > 1
 
 
 def test_a_cell_that_was_interrupted_runs_again(tmp_path):
@@ -182,16 +186,16 @@ def test_a_cell_that_was_interrupted_runs_again(tmp_path):
         interrupted.sync(START)
 
 
-def test_statistics_among_the_weights_get_a_warning(tmp_path):
+def test_statistics_among_the_weights_have_to_be_declared(tmp_path):
     lines = []
     statistics = {"norm": {"mean": np.zeros(2, np.float32), "var": np.ones(2, np.float32)}}
     with make_site(tmp_path / "named", log=lines.append, stop=lambda: True) as site:
         site.join({"params": START, "batch_stats": statistics})
     assert "weights: params/a, params/b; statistics: batch_stats/norm/mean, batch" in lines[0]
-    with (
-        make_site(tmp_path / "tuple", stop=lambda: True) as site,
-        pytest.warns(jd.ResultWarning, match=r"like running statistics \(1/norm/var\)"),
-    ):
+    with pytest.raises(jd.Refused, match=r"like running statistics \(1/norm/var\)"):
+        make_site(tmp_path / "tuple").join((START, statistics))
+    assert not (tmp_path / "tuple").exists()
+    with make_site(tmp_path / "tuple", mutable=[], stop=lambda: True) as site:
         site.join((START, statistics))
 
 

@@ -101,6 +101,12 @@ def test_evaluation_sees_whole_images(folder):
         np.testing.assert_allclose(bright(image), box[0], atol=1.6 / SIDE)
 
 
+def test_many_boxes_outside_of_their_images_are_rejected(folder, tmp_path):
+    boxes = [{"bbox": [x, 5, 9, 9], "category_id": 3} for x in [5, *range(WIDTH, WIDTH + 6)]]
+    with pytest.raises(jd.Refused, match="6 of 7 boxes cannot be used"):
+        coco.load(folder, write(tmp_path, [("plain.png", (WIDTH, HEIGHT), boxes)]))
+
+
 def test_unusable_annotations_are_named_and_left_out(folder, tmp_path):
     def box(*sides, category=3, **more):
         return {"bbox": list(sides), "category_id": category, **more}

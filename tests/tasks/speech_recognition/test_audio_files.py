@@ -69,6 +69,15 @@ def test_a_process_reads_the_recordings_of_its_own_workers_only(folder, tmp_path
         part.batch(0)
 
 
+def test_a_window_that_is_too_short_for_many_recordings_is_rejected(tmp_path):
+    files = [tmp_path / "short.wav", tmp_path / "long.wav"]
+    for file, seconds in zip(files, [1, WINDOW.seconds + 2], strict=True):
+        soundfile.write(file, np.ones(8000 * seconds) / 2, 8000)
+    two = jd.data.sounds.Recordings(files, ["a", "b"], np.zeros(2, np.int32), ["ann"])
+    with pytest.raises(jd.Refused, match=f"1 of 2 .* write seconds={WINDOW.seconds + 3}"):
+        stream.windows_of(two, [np.arange(2)], WINDOW)
+
+
 def test_oversized_recordings_are_left_out(folder, tmp_path):
     recordings = jd.data.sounds.load(folder)
     files = [Path(shutil.copy(file, tmp_path)) for file in recordings.files[:4]]

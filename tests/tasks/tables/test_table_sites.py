@@ -165,6 +165,17 @@ def test_no_class_and_no_mean_of_one_patient_leaves_a_site(tmp_path):
     assert task.worker_weights == [39]
 
 
+def test_nothing_leaves_a_site_that_one_patient_has_at_many_visits(tmp_path):
+    table = table_of(1, ill=["rabies"] * 8 + ["flu", "cold"] * 16)
+    table["patient_id"] = [0] * 8 + [*range(1, 33)]
+    table["dose"] = [771234 + visit for visit in range(8)] + [None] * 32
+    test = table_of(2, ill=["flu", "cold"] * 20, dose=table["dose"], patient_id=[*range(50, 90)])
+    with pytest.warns(jd.ResultWarning, match="too rare to leave a site are left out: 8"):
+        agreed(tmp_path, 0, table, categories=["ward", "ill"], deadline=0, test=test)
+    sent = (tmp_path / "joint" / summaries.AGREED).read_text()
+    assert [word for word in ("rabies", "77123", "flu") if word in sent] == ["flu"]
+
+
 def test_a_later_site_with_a_new_class_is_rejected(tmp_path):
     agreed(tmp_path, 0, table_of(1), label="ward", deadline=0)
     with pytest.raises(

@@ -66,8 +66,10 @@ def render_script(scheduler: str, command: Sequence[str], user_options: Mapping[
     job = _make_job(user_options)
     _check_job(scheduler, job, user_options)
     script = SCHEDULERS[scheduler].render_script(command, job)
-    if scheduler == "gke-jobset" and not children.is_script(command):
-        _check_workdir_of_pods(find_option(command, "--workdir"), user_options.get("volume", ()))
+    if scheduler == "gke-jobset" and children.is_script(command):
+        _check_script_can_save(command, job)
+    elif scheduler == "gke-jobset":
+        _check_workdir_of_pods(find_option(command, "--workdir"), job.volume)
     return script
 
 
@@ -169,6 +171,15 @@ def list_remarks(
             arguments += [format_flag(name), value]
     arguments += ["--", *command]
     yield f"to submit it: {shlex.join(arguments)} | {SCHEDULERS[scheduler].SUBMIT}"
+
+
+def _check_script_can_save(command: Sequence[str], job: JobSpec) -> None:
+    has_volume = any(not volume.endswith(":ro") for volume in job.volume)
+    if not has_volume and not any("://" in word for word in [*command, *job.env]):
+        raise Refused(
+            "pods lose their files when they end, and this script has no other place: write --volume "
+            "CLAIM:/PATH, or name its bucket in an argument or with --env WORKDIR=gs://BUCKET/run"
+        )
 
 
 def _check_workdir_of_pods(workdir: str, volumes: Sequence[str]) -> None:

@@ -17,6 +17,8 @@ from jaxdist.tasks.speech_recognition.sounds.windows import Window, assembled, p
 from jaxdist.utils.result_warnings import warn
 
 THREADS = 8
+# If more recordings are left out for their length, a model and its test score are those of other data.
+TOLERATED_SHARE = 0.25
 
 
 def read_windows(
@@ -60,7 +62,7 @@ def windows_of(
     skipped with a warning.
 
     Raises:
-      Refused: all recordings of a shard are skipped.
+      Refused: many recordings are too long, or all recordings of a shard are skipped.
     """
 
     def seconds(row: int) -> float:
@@ -73,6 +75,12 @@ def windows_of(
     with ThreadPoolExecutor(THREADS) as pool:
         lengths = np.array([*pool.map(seconds, rows.tolist())])
     sizes = window.sizes(lengths, [recordings.texts[int(row)] for row in rows])
+    too_long = np.count_nonzero(lengths > window.seconds)
+    if too_long > TOLERATED_SHARE * len(rows):
+        raise Refused(
+            f"{too_long} of {len(rows)} recordings are longer than {window.seconds} s, and would be neither "
+            f"learned nor tested; write seconds={int(lengths.max()) + 1}, or cut them"
+        )
     if len(bad := rows[sizes > window.frames]):
         warn(
             f"{len(bad)} of {len(rows)} recordings are left out, such as {recordings.files[int(bad[0])]}: "
