@@ -100,7 +100,7 @@ def killed() -> list[float]:
 
 
 def main() -> None:
-    """Prints the comparison, with which docs/scale/plan.md ends."""
+    """Prints the comparison, with which docs/reference/plan_reference.md ends."""
     assumed = predict.UTILISATION * chips.CHIPS["v5e"].peak / 1e12
     steps = 90 * 1_281_167 / (32 * 256)
     size = 4 * 25.6e6

@@ -56,5 +56,4 @@ def setup(app):
     """Connects what the other files of this folder do to the steps of a build."""
     python_files.setup(app)
     app.connect("source-read", contents.add)
-    app.connect("doctree-read", contents.offer_colab)
     app.connect("build-finished", contents.write_index)

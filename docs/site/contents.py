@@ -63,12 +63,15 @@ HEADINGS = {
         "docs/reference/cli": "",
         "docs/reference/algorithms": "",
         "docs/reference/configs": "",
+        "docs/reference/glossary": "",
         "docs/reference/run_folder": "",
         "docs/reference/model_reference": "",
         "docs/reference/data_reference": "",
         "docs/reference/evaluation_reference": "",
         "docs/reference/language_model_reference": "",
         "docs/reference/sharding_reference": "",
+        "docs/reference/compiler_options": "",
+        "docs/reference/plan_reference": "",
         "docs/reference/results_reference": "",
         "docs/reference/multi_host_reference": "",
         "docs/reference/site_security": "",
@@ -152,21 +155,3 @@ def write_index(app, exception: Exception | None) -> None:
     """Makes the start page the one that a server shows for a folder."""
     if exception is None and app.builder.format == "html":
         shutil.copy(app.outdir / f"{app.config.root_doc}.html", app.outdir / "index.html")
-
-
-def offer_colab(app, doctree) -> None:
-    """Links a notebook to Colab, which reads it from the repository that GITHUB_REPOSITORY names."""
-    from docutils import nodes
-
-    path, repository = (
-        app.env.doc2path(app.env.docname, base=False),
-        os.environ.get("GITHUB_REPOSITORY"),
-    )
-    if repository and path.suffix == ".ipynb":
-        address = (
-            f"https://colab.research.google.com/github/{repository}/blob/main/{path.as_posix()}"
-        )
-        install = nodes.literal("", f"%pip install git+https://github.com/{repository}")
-        link = nodes.reference("", "Open in Colab", refuri=address)
-        line = nodes.paragraph("", "", link, nodes.Text(", and run there first "), install)
-        doctree.next_node(nodes.section).insert(1, line)

@@ -271,7 +271,9 @@ def _show(config: str, scaling: "Scaling", jobs: "Sequence[Job]", store_bandwidt
         "memory of a host", f"{format_bytes(host.memory_bytes)}, {host.chips} chips ({host.source})"
     )
     printing.row("storage", f"{format_bytes(store_bandwidth)}/s for all hosts (--store-bandwidth)")
-    printing.row("cost model", "see docs/scale/plan.md for its assumptions and errors")
+    printing.row(
+        "cost model", "see docs/reference/plan_reference.md for its assumptions and errors"
+    )
 
 
 def _show_goodput(

@@ -1,7 +1,7 @@
 """Chooses the options with which XLA compiles a training step, and gives them to its `jax.jit`.
 
-The defaults let GPUs compute while they communicate; docs/scale/overlap.md has their effect. They are
-separate options and not the optimization level O1, because XLA lets no flag switch off a pass of that level.
+The defaults let GPUs compute while they communicate (docs/reference/compiler_options.md). They are separate
+options and not the optimization level O1, because XLA lets no flag switch off a pass of that level.
 """
 
 import contextlib
@@ -51,7 +51,7 @@ GPU_DEFAULTS: tuple[Options, ...] = (
     {"xla_gpu_all_reduce_combine_threshold_bytes": 128 << 20},
 )
 # By default one collective is in flight at a time, so only one of several could span a layer or a scan.
-# The option is experimental, so this is the least that hides all of the exchange in docs/scale/overlap.md.
+# The option is experimental, so this is the least that hides all of the exchange in the manual.
 # That has 18 all-to-alls: the codes and the scales of nine arrays.
 SEVERAL_IN_FLIGHT: Options = {"xla_gpu_experimental_parallel_collective_overlap_limit": 18}
 

@@ -21,7 +21,7 @@ HOUR = 3600.0
 # "Meta report details hundreds of GPU and HBM3 related interruptions to Llama 3 training run".
 FAILURES_PER_HOST_HOUR = 419 / (54 * 24 * 16384 / 8)
 RESTART_SECONDS, SAVE_SECONDS = 300.0, 0.5
-TRUSTED_STEP_SECONDS = 1e-3  # see docs/scale/plan.md
+TRUSTED_STEP_SECONDS = 1e-3  # see docs/reference/plan_reference.md
 
 
 class Failures(NamedTuple):

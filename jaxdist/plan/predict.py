@@ -10,7 +10,7 @@ A step takes the sum of both, or the longer of the two if the exchange does not 
 step and its rounds do not vary. `jaxdist/plan/costs.py` has the cost of an exchange.
 
 The model leaves out the optimizer, stragglers, input, host, routing around failed links, and communication
-between the chips of one worker. `docs/scale/plan.md` compares it with published measurements.
+between the chips of one worker. `docs/reference/plan_reference.md` compares it with published measurements.
 """
 
 import math

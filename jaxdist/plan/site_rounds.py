@@ -15,7 +15,7 @@ from jaxdist.simulation.network import Network
 
 # The bits of each parameter in a message. Blocks of four-bit numbers also have a scale.
 FLOAT32_BITS, INT4_BITS, SIGN_BITS = 32, 4.5, 1
-# These three are rounded from the measurements that docs/scale/plan.md compares with. Files are compressed
+# These three are rounded from the measurements in docs/reference/plan_reference.md. Files are compressed
 # without loss, which shortens the exponents of float32 deltas.
 FLOAT32_FILE_SHARE = 0.86
 STORE_SECONDS = 0.3  # An exchange with a nearby bucket takes this long without any bytes.

@@ -62,7 +62,7 @@ def predict_scaling(
 ) -> Scaling:
     """Predicts the step times of an experiment and of common algorithms on hardware that you do not have.
 
-    This is a model, not a measurement; docs/scale/plan.md reports its errors. Nothing is compiled.
+    This is a model, not a measurement; see docs/reference/plan_reference.md. Nothing is compiled.
 
     Args:
       experiment: `experiment(workers=...)` -> an Experiment with this number of workers; `experiment()` ->

@@ -1,4 +1,4 @@
-"""Compiled for H100s, the Llama of docs/scale/overlap.md hides its messages."""
+"""Compiled for H100s, the Llama of docs/reference/compiler_options.md hides its messages."""
 
 import pytest
 from support.compilers import require_devices

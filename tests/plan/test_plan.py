@@ -221,7 +221,7 @@ def test_the_page_ends_with_what_the_benchmark_prints(capsys):
     runpy.run_path(
         str(ROOT / "benchmarks/accelerators/plan_against_published.py"), run_name="__main__"
     )
-    page = (ROOT / "docs/scale/plan.md").read_text()
+    page = (ROOT / "docs/reference/plan_reference.md").read_text()
     _, header, rest = page.partition("| published run |")
     assert capsys.readouterr().out == header + rest != ""
 

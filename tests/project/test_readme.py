@@ -23,7 +23,7 @@ def test_the_readme_names_only_what_exists():
     commands = set(
         re.findall(r"^jaxdist (\w+)", "".join(re.findall(r"```bash(.*?)```", TEXT, re.S)), re.M)
     )
-    assert commands >= {"train", "eval", "compare", "launch", "status", "inspect", "plan"}
+    assert commands >= {"train", "eval", "compare", "launch", "status"}
     assert commands <= main.COMMANDS.keys()
 
 
@@ -71,7 +71,7 @@ def test_every_link_of_the_pages_leads_somewhere():
 
 def test_a_broken_link_is_noticed():
     page = "[a](docs/algorithms/gossip.md#non-iid-data) [b](docs/algorithms/gossip.md#gone)"
-    page += " [c](gone.md) [d](#limits)"
+    page += " [c](gone.md) [d](#features)"
     assert broken_links(README, page) == [
         "README.md: docs/algorithms/gossip.md#gone",
         "README.md: gone.md",

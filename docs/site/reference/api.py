@@ -229,7 +229,7 @@ def _signature(path: str, node: signatures.Definition, owner: Any) -> str:
 def _class_links() -> dict[type, str]:
     """The link to each public class, from a page in docs/reference/api."""
     links: dict[type, str] = {
-        Outcome: "[`Outcome`](../../training/evaluation.md#the-result-of-a-run)"
+        Outcome: "[`Outcome`](../../reference/evaluation_reference.md#the-result-of-a-run)"
     }
     links[Comparison] = "[`Comparison`](../../training/comparing.md#the-comparison-and-its-report)"
     for path, module in public_modules("jd", jd):

@@ -46,7 +46,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "under SLURM and MPI.",
         "XLA_PYTHON_CLIENT_PREALLOCATE XLA_PYTHON_CLIENT_ALLOCATOR XLA_CLIENT_MEM_FRACTION "
         "XLA_PYTHON_CLIENT_MEM_FRACTION": "How JAX takes GPU memory. If none is set, jaxdist sets the first "
-        "to `false` for [sites with a local folder](../sites/two_sites.md#several-sites-on-one-gpu), and for "
+        "to `false` for [sites with a local folder](site_reference.md#several-sites-on-one-gpu), and for "
         "`--use-accelerators` on a host whose GPUs are in use.",
         "JAX_DEFAULT_MATMUL_PRECISION": "`highest` computes float32 products [in full "
         "precision](../training/models.md#float32-on-gpus-and-tpus) on accelerators.",

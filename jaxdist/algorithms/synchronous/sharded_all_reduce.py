@@ -122,8 +122,8 @@ def sharded_all_reduce(
     Communication:
       Per step one reduce-scatter of size(params) bytes, in at least float32 or the dtype of the compressor,
       and one all-gather of size(params) / W bytes from every worker, both with padding. The TPU compiler may
-      replace the reduce-scatter by an all-reduce (docs/scale/overlap.md). Each worker's matrices are
-      padded to the size of the largest set; if that would double their size, as with more workers than
+      replace the reduce-scatter by an all-reduce (docs/reference/compiler_options.md). Each worker's matrices
+      are padded to the size of the largest set; if that would double their size, as with more workers than
       matrices, two all-reduces send them. A global norm or `optax.apply_if_finite` adds one all-reduce of a
       scalar for each leaf; reductions that do not depend on each other share it.
 
