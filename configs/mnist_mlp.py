@@ -24,7 +24,6 @@ def experiment(
     epochs: int = 5,
     train: str = "train",
     test: str = "test",
-    resident: bool = False,
     seed: int = 0,
 ) -> jd.Experiment:
     """Eight workers learn MNIST by gossip with Adam: an MLP 784-64-10, batches of 32, five epochs.
@@ -36,7 +35,6 @@ def experiment(
       epochs: the passes over the training data
       train: the training split, in the syntax of TFDS
       test: the test split, in the syntax of TFDS
-      resident: keep the training data on the devices
       seed: the seed of the initial model and of the batches
     """
     task = jd.tasks.mnist(workers, batch_size=batch_size, train=train, test=test, seed=seed)
@@ -48,5 +46,4 @@ def experiment(
         steps=steps,
         workers=workers,
         seed=seed,
-        resident=resident,
     )

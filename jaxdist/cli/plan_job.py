@@ -140,7 +140,7 @@ def contents_of(experiment: Experiment, shapes: RunShapes, *, gradient_bytes: fl
         batch_bytes=size_bytes(shapes.batch) / experiment.workers,
         reads=_reads(stream),
         examples_bytes=size_bytes(stream.examples) if isinstance(stream, Stream) else 0,
-        resident=experiment.resident,
+        resident=bool(experiment.resident),
         gradient_bytes=gradient_bytes,
         export_bytes=predict_export_bytes(shapes.trainer, state, experiment.task.metadata),
         frozen_bytes=frozen_bytes,

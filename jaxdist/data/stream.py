@@ -1,5 +1,6 @@
 """Infinite streams of batches from arrays, as pure functions of the seed and the step."""
 
+import itertools
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -17,7 +18,7 @@ from jaxdist.data.global_streams import (
     count_worker_examples,
     divide_stream,
 )
-from jaxdist.data.randomness import generator
+from jaxdist.data.randomness import generator, make_generators
 from jaxdist.data.served_batches import note_batch
 from jaxdist.errors import Refused
 from jaxdist.type_aliases import PyTree
@@ -75,9 +76,8 @@ class Stream:
     is_iid: bool = field(default=False, kw_only=True)
     # So many workers each get `batch_size` consecutive rows of the only shard; see `divide_stream`.
     _parts: int | None = field(default=None, kw_only=True, repr=False)
-    # A cache of each shard's latest two permutations, because a batch may span two epochs. Drawing a
-    # permutation costs as much as gathering an epoch.
-    _orders: list[dict[int, np.ndarray]] = field(init=False, repr=False)
+    # The latest epoch of each shard, and its order. Drawing one costs as much as gathering an epoch.
+    _orders: dict[int, tuple[int, np.ndarray]] = field(init=False, repr=False, default_factory=dict)
 
     _returns_new_arrays = True
 
@@ -102,9 +102,8 @@ class Stream:
         object.__setattr__(self, "examples", arrays)
         object.__setattr__(self, "shards", shards)
         object.__setattr__(self, "batch_size", int(self.batch_size))
-        object.__setattr__(self, "_orders", [{} for _ in range(len(shards) or 1)])
 
-    @property
+    @cached_property
     def workers(self) -> int | Any:
         """The number of workers; None if the batches are global."""
         return self._parts or len(self.shards if self.visit is None else self.visit(0)) or None
@@ -158,51 +157,60 @@ class Stream:
             )
         if self.workers is None:
             check_no_workers(workers)
-            return self._walk(0, start * self.batch_size, count * self.batch_size).reshape(
-                count, -1
-            )
+            size = self.batch_size
+            return self._walk([(0, start * size, count * size)]).reshape(count, -1)
+        chosen = slice(None) if workers is None else list(workers)
         if self._parts is not None:
             size = self._parts * self.batch_size
-            rows = self._walk(0, start * size, count * size).reshape(count, self._parts, -1)
-            return rows if workers is None else rows[:, list(workers)]
-        if self.visit is not None:
-            steps = range(start, start + count)
-            return np.stack([self._visited(self.visit(step), step, workers) for step in steps])
-        chosen = range(self.workers) if workers is None else workers
-        first, size = start * self.batch_size, count * self.batch_size
-        rows = np.stack([self._walk(worker, first, size) for worker in chosen])
-        return rows.reshape(len(chosen), count, self.batch_size).swapaxes(0, 1)
+            rows = self._walk([(0, start * size, count * size)])
+            return rows.reshape(count, self._parts, -1)[:, chosen]
+        if self.visit is None:
+            visits = np.broadcast_to(np.arange(self.workers), (count, self.workers))
+        else:
+            visits = np.array([self.visit(step) for step in range(start, start + count)], int)
+        return self._visit_shards(start, visits[:, chosen])
 
-    def _visited(
-        self, shards: Sequence[int] | np.ndarray, step: int, workers: Sequence[int] | None
-    ) -> np.ndarray:
-        """The indices of one step, for the shards that the workers use at that step."""
-        chosen = range(len(shards)) if workers is None else workers
-        first = step * self.batch_size
-        return np.stack([self._walk(int(shards[w]), first, self.batch_size) for w in chosen])
+    def _visit_shards(self, start: int, visits: np.ndarray) -> np.ndarray:
+        """The indices of the steps from `start` on, in which workers use the shards `[steps, workers]`."""
+        count, workers = visits.shape
+        size = self.batch_size
+        changes = 1 + np.flatnonzero((visits[1:] != visits[:-1]).any(axis=1))
+        rounds = itertools.pairwise([0, *changes.tolist(), count])
+        walks = [
+            (shard, (start + begin) * size, (end - begin) * size)
+            for begin, end in rounds
+            for shard in visits[begin].tolist()
+        ]
+        parts = np.split(self._walk(walks), changes * workers * size)
+        return np.concatenate([x.reshape(workers, -1, size).swapaxes(0, 1) for x in parts])
 
-    def _walk(self, worker: int, first: int, size: int) -> np.ndarray:
-        """Entries `first` to `first + size - 1` of a shard's infinite sequence."""
-        epoch, begin = divmod(first, len(self._get_shard(worker)))
+    def _walk(self, walks: Sequence[tuple[int, int, int]]) -> np.ndarray:
+        """Joins pieces of the shards' infinite sequences, each given by its shard, first entry and size."""
         pieces = []
-        while size > 0:
-            piece = self._order(worker, epoch)[begin : begin + size]
-            pieces.append(piece)
-            size -= len(piece)
-            epoch, begin = epoch + 1, 0
-        return np.concatenate(pieces)
+        for shard, first, size in walks:
+            length = len(self._get_shard(shard))
+            for epoch in range(first // length, (first + size - 1) // length + 1):
+                begin = first - epoch * length
+                pieces.append(((shard, epoch), slice(max(begin, 0), begin + size)))
+        orders = self._find_orders([key for key, _ in pieces])
+        return np.concatenate([orders[key][entries] for key, entries in pieces])
 
-    def _order(self, worker: int, epoch: int) -> np.ndarray:
-        """A shard in the order of one epoch."""
-        recent = self._orders[worker]
-        order = recent.get(epoch)
-        if order is None:
-            order = generator(self.seed, worker, epoch).permutation(self._get_shard(worker))
+    def _find_orders(self, keys: Sequence[tuple[int, int]]) -> dict[tuple[int, int], np.ndarray]:
+        """The order of each of some pairs of a shard and an epoch."""
+        orders = {}
+        for shard, epoch in keys:
+            latest_epoch, order = self._orders.get(shard, (None, None))
+            if latest_epoch == epoch:
+                orders[shard, epoch] = order
+
+        missing = [key for key in dict.fromkeys(keys) if key not in orders]
+        for (shard, epoch), rng in zip(missing, make_generators(self.seed, missing), strict=True):
+            order = self._get_shard(shard).copy()
+            rng.shuffle(order)
+            orders[shard, epoch] = order
             # Safe without a lock: another thread would compute the same order.
-            for old in list(recent)[:-1]:
-                recent.pop(old, None)
-            recent[epoch] = order
-        return order
+            self._orders[shard] = epoch, order
+        return orders
 
     def _get_shard(self, worker: int) -> np.ndarray:
         return self.shards[worker] if len(self.shards) else self._all_examples

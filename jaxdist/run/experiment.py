@@ -76,7 +76,8 @@ class Experiment[ModelT = Any]:
         `save_every` and `report_every`. None means chosen automatically, 1 unless steps are very short, as
         judged from the FLOPs of the gradient and the number of parameters. A run stops only between calls.
       resident: whether to keep all examples on every device, so that only indices are transferred. The
-        batches are the same, bit for bit. The stream must be a `jd.data.Stream`.
+        batches are the same, bit for bit. The stream must be a `jd.data.Stream`. None means yes on the
+        accelerators of one process, if steps are short and the examples take at most a sixteenth of a device.
       keep: which checkpoints to keep: `jd.checkpoint.Keep(newest=2, every=1000, best="valid/loss")`.
       stop: a stopping criterion that ends the run early: `jd.early_stopping(patience=5)`.
       writers: where to record metrics in addition to metrics.jsonl and the progress bar, for example
@@ -125,7 +126,7 @@ class Experiment[ModelT = Any]:
     save_every: int = 200
     report_every: int | None = None
     steps_per_call: int | None = None
-    resident: bool = False
+    resident: bool | None = None
     keep: Keep = DEFAULT_KEEP
     stop: Stop | None = None
     writers: Sequence[Open] = (where_installed,)
@@ -171,7 +172,7 @@ class Experiment[ModelT = Any]:
         if self.steps_per_call is not None:
             _check_steps_per_call(self.steps_per_call, intervals(self))
         if self.resident:
-            _check_resident(self.task.stream)
+            check_resident(self.task.stream)
         self._set("keep", check_keep(self.keep))
         self._set("stop", fill_in_metric(self.stop, self.keep.best))
         _check_watched(self)
@@ -475,7 +476,7 @@ def _check_steps_per_call(size: int, intervals: Mapping[str, int]) -> None:
             )
 
 
-def _check_resident(stream: Any) -> None:
+def check_resident(stream: Any) -> None:
     """Rejects a stream whose examples cannot be resident on the devices.
 
     Raises:

@@ -9,7 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import jaxdist as jd
 from jaxdist.data import FullBatch, Stream, digits, split
+from jaxdist.data import stream as streams
 from jaxdist.errors import Refused
 
 LABELS = digits.load().train_labels
@@ -242,10 +244,50 @@ def test_threads_see_the_same_batches():
     assert all((b["x"] == alone.batch(s)["x"]).all() for s, b in zip(steps, batches, strict=True))
 
 
-def test_a_stream_remembers_two_orders_a_worker_at_most():
+def test_a_stream_remembers_one_order_of_each_shard():
     stream = uneven_stream(batch_size=50)
     stream.batches(0, 20)
-    assert [len(recent) for recent in stream._orders] == [2] * 4
+    assert len(stream._orders) == 4
+
+
+@pytest.mark.parametrize("seed", [0, 2**32 - 1, 2**32, 2**64 - 1])
+def test_clients_of_many_rounds_at_once_get_the_permutations_of_numpy(seed):
+    shards = np.split(np.arange(400), np.cumsum(3 + np.arange(59) % 7))
+    cohort = jd.cohort(60, 12, seed=1)
+    stream = jd.data.Stream(
+        np.arange(400), shards, batch_size=4, seed=seed, visit=lambda step: cohort(step // 3)
+    )
+
+    def find_example(client, position):
+        epoch, entry = divmod(position, len(shards[client]))
+        return np.random.default_rng((seed, client, epoch)).permutation(shards[client])[entry]
+
+    expected = np.array(
+        [
+            [[find_example(x, 4 * step + i) for i in range(4)] for x in cohort(np.int32(step // 3))]
+            for step in range(7, 18)
+        ]
+    )
+    np.testing.assert_array_equal(stream.batches(7, 11), expected)
+    np.testing.assert_array_equal(stream.batches(8, 10, workers=[5, 2]), expected[1:, [5, 2]])
+    np.testing.assert_array_equal(stream.batch(9), expected[2])
+
+
+def test_a_round_shuffles_only_the_clients_that_take_part_and_each_once(monkeypatch):
+    shuffled = []
+    make = streams.make_generators
+    monkeypatch.setattr(
+        streams, "make_generators", lambda seed, keys: shuffled.extend(keys) or make(seed, keys)
+    )
+    cohort = jd.cohort(2000, 10)
+    shards = list(np.arange(20_000).reshape(-1, 10))
+    stream = jd.data.Stream(
+        np.arange(20_000), shards, batch_size=2, visit=lambda step: cohort(step // 5)
+    )
+    stream.batches(0, 12)
+    for step in range(12, 20):
+        stream.batch(step)
+    assert len(shuffled) == 4 * 10
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ McMahan et al., Communication-Efficient Learning of Deep Networks from Decentral
 """
 
 from dataclasses import dataclass
+from functools import lru_cache
 from types import ModuleType
 from typing import Any
 
@@ -51,6 +52,8 @@ class Cohort:
         Args:
           round: an integer from 0, or a traced one (then the result is traced too).
         """
+        if isinstance(round, int):
+            return _draw_on_host(self, round).copy()
         xp = _array_module(round)
         clients_per_worker = self.clients // self.workers
         first_clients = clients_per_worker * np.arange(self.workers, dtype=np.int32)
@@ -85,6 +88,12 @@ class Cohort:
             h = (h ^ (h >> np.uint32(13))) * np.uint32(0xC2B2AE35)
             h = h ^ (h >> np.uint32(16))
         return h
+
+
+@lru_cache(maxsize=8)
+def _draw_on_host(cohort: Cohort, round: int) -> np.ndarray:
+    """A stream asks for the clients of a round at each of its steps."""
+    return cohort(np.asarray(round))
 
 
 def _array_module(round: object) -> ModuleType:

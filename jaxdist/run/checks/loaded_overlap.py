@@ -47,7 +47,7 @@ class LoadedOverlap:
         if experiment.privacy is None and not has_own_check:
             self._watched = _list_uncompared(task, checked) - set(reported)
 
-        self._is_collecting = bool(self._watched)
+        self.is_collecting = bool(self._watched)
         self._training_hashes: list[int] = []
         self._distinct_hashes: set[int] = set()
         self._pending_hashes: list[int] = []
@@ -57,7 +57,7 @@ class LoadedOverlap:
     def add(self, calls: Sequence[tuple[range, PyTree]]) -> None:
         """Notes a result of `batch_loading.batches_of`."""
         for steps, batches in calls:
-            if not self._is_collecting:
+            if not self.is_collecting:
                 return
             example_axes = 2 if len(steps) == 1 else 3
             self._pending_hashes += self._hash_training_batches(batches, example_axes)
@@ -67,7 +67,7 @@ class LoadedOverlap:
         """Loads the batches of a run that has no steps left, but has still to evaluate its last one."""
         with contextlib.suppress(Refused):  # A generator cannot go back.
             for step in range(steps):
-                if not self._is_collecting:
+                if not self.is_collecting:
                     return
                 self.add([(range(step, step + 1), load(step))])
 
@@ -86,19 +86,19 @@ class LoadedOverlap:
         examples = evaluation_data.flatten_examples(arrays, example_axes)
         hashes = self._hash_examples(examples)
         if not hashes:
-            self._is_collecting = False
+            self.is_collecting = False
         return hashes
 
     def _take_whole_windows(self) -> None:
         """Moves hashes to those of the first epoch, until that ends."""
         start = 0
-        while self._is_collecting and start + WINDOW_EXAMPLES <= len(self._pending_hashes):
+        while self.is_collecting and start + WINDOW_EXAMPLES <= len(self._pending_hashes):
             window = self._pending_hashes[start : start + WINDOW_EXAMPLES]
             start += WINDOW_EXAMPLES
             repeats = sum(example in self._distinct_hashes for example in window)
             is_full = len(self._training_hashes) >= overlap.COMPARED_ROWS
             if 2 * repeats >= WINDOW_EXAMPLES or is_full:
-                self._is_collecting = False
+                self.is_collecting = False
             else:
                 self._training_hashes += window
                 self._distinct_hashes.update(window)
@@ -121,7 +121,7 @@ class LoadedOverlap:
         training_hashes = (
             self._training_hashes.copy()
         )  # The thread that loads batches adds to them.
-        is_last_comparison = not self._is_collecting
+        is_last_comparison = not self.is_collecting
         shared = overlap.count_shared_rows(training_hashes, self._test_hashes[name])
         # Whoever trains on nothing but the examples of an evaluation has made no split.
         if shared and not self._all_test_hashes[name].issuperset(training_hashes):

@@ -110,6 +110,8 @@ def describe_fields(experiment: Experiment) -> dict[str, Any]:
         value = getattr(owner, attribute)
         if name in ("joint", "privacy"):
             fields[name] = value is not None
+        elif name == "resident":  # Runs from before its default became None have False.
+            fields[name] = bool(value)
         elif name == "plateau" and value is not None:
             fields[name] = as_json(value) | {"metric": get_best_metric(experiment)}
         elif name in ("joint.compressor", "joint.topology"):

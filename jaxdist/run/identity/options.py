@@ -37,7 +37,7 @@ def signature(experiment: Experiment) -> dict[str, Any]:
         "seed": experiment.seed,
         "evaluate_every": experiment.evaluate_every,
         "steps_per_call": experiment.steps_per_call,
-        "resident": as_json(experiment.resident),
+        "resident": bool(experiment.resident),
         "stop": as_json(experiment.stop),
         "execution": as_json(experiment.execution),
         "parameters": describe_shapes(model_shapes(experiment)),
@@ -54,6 +54,7 @@ def upgrade_signature(then: dict[str, Any], config: Config) -> dict[str, Any]:
     They recorded the hash of the whole first batch, and overlooked plain arrays in NNX modules.
     """
     experiment, now = config.experiment, config.keywords
+    then = {"resident": False} | then
     recorded, stream = then.get("parameters", now["parameters"]), experiment.task.stream
     if recorded != now["parameters"] and recorded in _other_descriptions(experiment):
         then = then | {"parameters": now["parameters"]}

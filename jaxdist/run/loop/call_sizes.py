@@ -13,14 +13,16 @@ import jax
 
 from jaxdist.adapter.split_model import get_trained_part
 from jaxdist.data.stream import Stream
+from jaxdist.errors import Refused
 from jaxdist.execution.trainer import Trainer
 from jaxdist.jaxprs import jaxpr_flops
 from jaxdist.jaxprs.questions import Answer, has_custom_derivative, has_unbounded_time
 from jaxdist.processes import coordinator
-from jaxdist.run.experiment import Experiment, intervals
+from jaxdist.run.experiment import Experiment, check_resident, intervals
 from jaxdist.run.metrics.throughput import traced_gradient, traced_loss
 from jaxdist.type_aliases import PyTree
-from jaxdist.worker.shapes import round_up
+from jaxdist.worker import memory
+from jaxdist.worker.shapes import round_up, size_bytes
 
 # The default number of steps between two reports, and its limit.
 REPORT_STEPS = 10
@@ -40,12 +42,12 @@ MOST_GRADIENT_FACTOR = 4
 # Updating so many parameters takes as long, even if the gradient needs few FLOPs, as that of an embedding.
 MANY_PARAMETERS = {"cpu": 2.5e6}
 MANY_PARAMETERS_ELSEWHERE = 3e8
-# Limit for the batches of one call; several calls are prefetched.
-BYTES = 32 << 20
-# Limits for the steps of one call, because a run reports and stops between calls only. The second is for
-# streams that may take long to make a batch.
-MAX_STEPS_PER_CALL = 100
-MAX_STEPS_OF_ANY_STREAM = 10
+# Limits for the steps of one call and for their batches. A run reports and stops between calls only, and
+# prefetches several. A `Stream` has its examples in memory, and any other may take long to make a batch.
+LIMITS_OF_STREAM = 100, 96 << 20
+LIMITS_OF_ANY_STREAM = 10, 32 << 20
+# By default, examples stay on a device if they take no more than this share of its memory.
+RESIDENT_SHARE = 1 / 16
 
 
 def default_steps_per_call(
@@ -63,9 +65,9 @@ def default_steps_per_call(
       stream: the stream of batches.
       batch: the batch of one step.
     """
-    max_steps = MAX_STEPS_PER_CALL if isinstance(stream, Stream) else MAX_STEPS_OF_ANY_STREAM
+    max_steps, max_bytes = LIMITS_OF_STREAM if isinstance(stream, Stream) else LIMITS_OF_ANY_STREAM
     batch_bytes = sum(x.nbytes for x in jax.tree.leaves(batch))
-    max_batches = BYTES // max(batch_bytes, 1)
+    max_batches = max_bytes // max(batch_bytes, 1)
 
     interval = math.gcd(*intervals.values())
     candidates = range(1, min(interval, max_batches, max_steps) + 1)
@@ -131,10 +133,12 @@ class Cadence(NamedTuple):
     Attributes:
       steps_per_call: how many steps the devices execute per call.
       report_every: the number of steps between two reports.
+      is_resident: whether the devices hold all examples, so that a call transfers only indices.
     """
 
     steps_per_call: int
     report_every: int
+    is_resident: bool = False
 
 
 def choose_cadence(experiment: Experiment, trainer: Trainer, params: Any, batch: Any) -> Cadence:
@@ -144,8 +148,13 @@ def choose_cadence(experiment: Experiment, trainer: Trainer, params: Any, batch:
     long as several such steps.
     """
     report_steps = report_every(experiment)
+    is_resident = experiment.resident
+    if is_resident is None:
+        is_resident = _fits_device(experiment, trainer) and not _is_step_long(
+            trainer, params, batch
+        )
     if experiment.profile is not None:  # A trace may start and end at any step.
-        return Cadence(1, report_steps)
+        return Cadence(1, report_steps, is_resident)
 
     size = experiment.steps_per_call
     if size is None:
@@ -154,7 +163,28 @@ def choose_cadence(experiment: Experiment, trainer: Trainer, params: Any, batch:
         )
     if not experiment.report_every:
         report_steps = round_up(report_steps, size)
-    return Cadence(size, report_steps)
+    return Cadence(size, report_steps, is_resident)
+
+
+def _fits_device(experiment: Experiment, trainer: Trainer) -> bool:
+    """Whether each device has room for all examples, and would gather the batches that the host does.
+
+    A CPU reads the host's arrays in place. Of several processes, each loads only its own rows.
+    """
+    stream = experiment.task.stream
+    device_bytes = memory.measure_share(trainer.mesh.devices.flat[0])
+    if device_bytes is None or jax.process_count() > 1 or experiment.privacy is not None:
+        return False
+    # A subclass may change its batches.
+    if type(stream) is not Stream or experiment.execution.batch_axes != 0:
+        return False
+    if size_bytes(stream.examples) > RESIDENT_SHARE * device_bytes:
+        return False
+    try:
+        check_resident(stream)
+    except Refused:  # No batch may ever have these examples.
+        return False
+    return True
 
 
 def report_every(experiment: Experiment) -> int:

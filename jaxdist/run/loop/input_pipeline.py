@@ -12,7 +12,6 @@ import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
 from jaxdist.data import aligned_arrays
-from jaxdist.data.prefetching import prefetch
 from jaxdist.data.stream import Stream
 from jaxdist.execution.sharding.placement import Rows, local_examples, put_batch
 from jaxdist.execution.trainer import Trainer
@@ -34,6 +33,7 @@ def batches(
     resident: bool = False,
     loaded: Callable[[float], None] = lambda seconds: None,
     observe: Callable[[Parts], None] = lambda parts: None,
+    is_observing: Callable[[], bool] = lambda: False,
     common_end: int | None = None,
 ) -> Iterator[Iterator[tuple[range, Any]]]:
     """Prefetches the batches of a run onto its devices.
@@ -46,6 +46,7 @@ def batches(
         are the same, bit for bit.
       loaded: called with the seconds that each batch took to load.
       observe: called with the batches of each call while they are on the host.
+      is_observing: whether `observe` needs the next batches although they are resident.
       common_end: the number of steps of a run in several processes, which stop together without a batch.
 
     Yields:
@@ -60,37 +61,35 @@ def batches(
       ...     list(steps), batch["image"].shape
       ([0, 1, 2], (3, 2, 4, 8, 8, 1))
     """
-
-    def load(make: Callable[[range], Parts], number: int) -> Parts:
-        start_time = time.monotonic()
-        placed = make(call(number))
-        loaded(time.monotonic() - start_time)
-        return placed
-
-    if not resident:
-        load_call = partial(load, LocalLoader(stream, trainer, observe).load)
-        if common_end is None:
-            prefetcher = prefetch_alone(load_call)
-        else:
-            prefetcher = prefetch_together(load_call, call, end=common_end)
-        with prefetcher as placed:
-            yield itertools.chain.from_iterable(placed)
-        return
-
-    examples = replicate(stream, trainer)
+    loader = LocalLoader(stream, trainer, observe)
     selection = batch_loading.local_only(stream, trainer)
 
     def put_indices(steps: range) -> Parts:
+        if is_observing():
+            observe(batch_loading.batches_of(stream, steps, **selection))
         indices = stream.indices(steps[0], len(steps), **selection).astype(np.int32)
         if len(steps) == 1:
             return [(steps, trainer.put_batch(indices[0], leading=0))]
         return [(steps, trainer.put_batch(indices, leading=1))]
 
-    # Only the transfer of indices is prefetched. The gather is a program, and all processes must start their
-    # programs in the same order, which a second thread cannot guarantee.
-    with prefetch(partial(load, put_indices), 0) as placed:
+    def load(number: int) -> Parts:
+        start_time = time.monotonic()
+        placed = put_indices(call(number)) if resident else loader.load(call(number))
+        loaded(time.monotonic() - start_time)
+        return placed
+
+    if common_end is None:
+        prefetcher = prefetch_alone(load)
+    else:
+        prefetcher = prefetch_together(load, call, end=common_end)
+    with prefetcher as placed:
         parts = itertools.chain.from_iterable(placed)
-        yield ((steps, gather(examples, indices, indices.sharding)) for steps, indices in parts)
+        if resident:
+            # Only the transfer of indices is prefetched. The gather is a program, and all processes must
+            # start their programs in the same order, which a second thread cannot guarantee.
+            examples = replicate(stream, trainer)
+            parts = ((steps, gather(examples, rows, rows.sharding)) for steps, rows in parts)
+        yield parts
 
 
 @contextlib.contextmanager
@@ -104,6 +103,7 @@ def batches_of_run(
     experiment = run.experiment
     size = run.cadence.steps_per_call
     stream = stream or experiment.task.stream
+    overlap = run.loaded_overlap
     stops_together = coordinator.rank_and_size()[1] > 1
 
     def observe(parts: Parts) -> None:
@@ -111,8 +111,8 @@ def batches_of_run(
             for steps, batch in parts:
                 check_loaded_labels(experiment.task, steps, batch)
         run.batch_digests.add(parts)
-        if run.loaded_overlap is not None:
-            run.loaded_overlap.add(parts)
+        if overlap is not None:
+            overlap.add(parts)
 
     # The prefetcher stops first, because its next batch would start the processes again.
     with batch_loading.close_loaders(stream), contextlib.ExitStack() as prefetcher:
@@ -125,9 +125,10 @@ def batches_of_run(
                     stream,
                     run.trainer,
                     call,
-                    resident=experiment.resident,
+                    resident=run.cadence.is_resident,
                     loaded=loaded,
                     observe=observe,
+                    is_observing=lambda: overlap is not None and overlap.is_collecting,
                     common_end=experiment.steps if stops_together else None,
                 )
             )

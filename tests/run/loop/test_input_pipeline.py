@@ -1,16 +1,18 @@
 """Examples that stay on the devices give the batches of the host, bit for bit."""
 
+from types import SimpleNamespace
+
 import jax
 import numpy as np
 import optax
 import pytest
-import runs
 from jax.sharding import AxisType
 
 import jaxdist as jd
-from jaxdist.cli import main
-from jaxdist.run.config import config_file
-from jaxdist.run.loop import input_pipeline
+from jaxdist.run.experiment import trainer_of
+from jaxdist.run.loop import call_sizes, input_pipeline
+
+ROWS = np.random.default_rng(0).normal(size=(64, 3)).astype(np.float32)
 
 
 def digits(workers):
@@ -87,20 +89,72 @@ def test_a_stream_without_a_table_is_rejected():
         )
 
 
-@pytest.mark.slow
-@pytest.mark.essential
-def test_resident_and_host_batches_give_the_same_run(tmp_path):
-    text = (runs.CONFIGS / "digits_all_reduce.py").read_text()
-    text = text.replace("seed: int = 0,\n)", "seed: int = 0,\n    resident: bool = False,\n)")
-    text = text.replace(
-        "        seed=seed,\n    )\n", "        seed=seed,\n        resident=resident,\n    )\n"
+class Doubled(jd.data.Stream):
+    def batch(self, step, **options):
+        return 2 * super().batch(step, **options)
+
+
+def make_experiment(examples=ROWS, stream=jd.data.Stream, evaluations=None, **options):
+    cohort = jd.cohort(8, 2)
+    shards = list(np.arange(64).reshape(8, -1))
+    task = jd.tasks.Task(
+        lambda key: np.zeros(3, np.float32),
+        lambda w, x: ((x.astype(w.dtype) @ w - 1) ** 2).mean(),
+        stream(examples, shards, batch_size=4, visit=lambda step: cohort(step // 2)),
+        evaluations or {},
     )
-    config = tmp_path / "either.py"
-    config.write_text(text)
-    for option in ("--resident", "--no-resident"):
-        assert config_file.read(str(config), [option]).experiment.resident == (
-            option == "--resident"
+    algorithm = jd.federated(optax.sgd(0.01), local_steps=2, clients=8)
+    return jd.Experiment(algorithm=algorithm, task=task, **{"steps": 12} | options)
+
+
+def give_devices_memory(monkeypatch, size):
+    monkeypatch.setattr(call_sizes, "memory", SimpleNamespace(measure_share=lambda device: size))
+
+
+@pytest.mark.parametrize(
+    ("device_bytes", "options", "is_resident"),
+    [
+        (16 * ROWS.nbytes, {}, True),
+        (8 * ROWS.nbytes, {}, False),
+        (8 * ROWS.nbytes, {"resident": True}, True),
+        (None, {}, False),
+        (2**30, {"resident": False}, False),
+        (2**30, {"stream": Doubled}, False),
+        (2**30, {"examples": np.arange(65 * 3).reshape(65, 3) // 192 * 2**40}, False),
+    ],
+)
+def test_examples_are_resident_by_default_where_that_is_safe(
+    device_bytes, options, is_resident, monkeypatch
+):
+    give_devices_memory(monkeypatch, device_bytes)
+    experiment = make_experiment(workers=2, **options)
+    arguments = trainer_of(experiment), np.zeros(3, np.float32), experiment.task.stream.batch(0)
+    assert call_sizes.choose_cadence(experiment, *arguments).is_resident == is_resident
+    if not options:  # A long step hides the loading, and may need all memory.
+        monkeypatch.setattr(call_sizes, "LONG_STEP", {"cpu": 1})
+        assert not call_sizes.choose_cadence(experiment, *arguments).is_resident
+
+
+@pytest.mark.medium
+def test_a_resumed_run_with_resident_examples_equals_one_with_batches_of_the_host(
+    tmp_path, monkeypatch
+):
+    expected = jd.train(make_experiment(save_every=4), tmp_path / "host", verbose=False).model
+    give_devices_memory(monkeypatch, 2**30)
+    monkeypatch.setattr(input_pipeline.LocalLoader, "load", None)
+    for steps in (4, 12):
+        outcome = jd.train(
+            make_experiment(steps=steps, save_every=4), tmp_path / "a", verbose=False
         )
-        folder = str(tmp_path / option)
-        assert main.main(["train", str(config), "--steps", "12", option, "--workdir", folder]) == 0
-    assert runs.recorded(tmp_path / "--resident") == runs.recorded(tmp_path / "--no-resident")
+    np.testing.assert_array_equal(outcome.model, expected)
+
+
+def test_resident_batches_are_shown_to_the_host_only_while_it_asks_for_them():
+    task = digits(4)
+    trainer = jd.execute(jd.all_reduce(optax.sgd(0.1)), task.loss_fn, workers=4, mesh=mesh(4))
+    seen = []
+    options = {"resident": True, "observe": seen.extend, "is_observing": lambda: len(seen) < 2}
+    with input_pipeline.batches(task.stream, trainer, lambda i: range(i, i + 1), **options) as made:
+        batches = [next(made)[1] for _ in range(4)]
+    assert len(seen) == 2
+    np.testing.assert_array_equal(seen[1][1]["image"], batches[1]["image"])
