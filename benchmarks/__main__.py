@@ -32,7 +32,7 @@ BY_REQUEST = (
     *("less_communication", "site_tuning", "four_sites", "recipe_trials", "lora_sites"),
     *("sites", "second_compression", "simulated_sites", "continued_sites"),
     *("private_sites", "private_step", "torch_loader", "busy_devices", "input_pipeline"),
-    *("start_up", "site_loss_gap"),
+    *("start_up", "site_loss_gap", "simulation"),
 )
 BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
 # These read their own options and print their own results, and have no table that `--write` could renew.

@@ -1,5 +1,6 @@
 """Every config that comes with the project, on small data sets of the same form."""
 
+import jax
 import numpy as np
 import pytest
 import runs
@@ -8,6 +9,7 @@ from stand_ins import prepared_sets, rated_archive, small_gpt
 
 from jaxdist.cli import main
 from jaxdist.run.config import config_file
+from jaxdist.run.experiment import model_shapes
 
 METRICS = (
     *("accuracy", "ap50", "auc", "bits per byte"),
@@ -81,6 +83,21 @@ def test_every_config_is_valid_and_one_of_each_application_area_takes_two_steps(
     assert code == 0, err
     assert any(f"test {metric}" in out for metric in METRICS)
     assert np.isfinite(runs.lines(tmp_path / "run")[-1]["loss"])
+
+
+@pytest.mark.medium
+def test_clients_of_cifar10_take_one_local_epoch_in_a_round(tmp_path, monkeypatch, sets):
+    monkeypatch.setenv("TFDS_DATA_DIR", str(sets))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    options = ["--model=cnn", "--clients=32", "--workers=4", "--batch-size=8", "--epochs=5"]
+    experiment = config_file.read(str(CONFIGS["vision_cifar10"]), options).experiment
+    assert (experiment.steps, experiment.evaluate_every) == (40 * 2, 10 * 2)
+
+    stream = experiment.task.stream
+    clients = experiment.algorithm.bank.drawn(6, 4)
+    rows = stream.indices(6, 2).swapaxes(0, 1).reshape(4, 16)
+    np.testing.assert_array_equal(np.sort(rows), np.sort([stream.shards[x] for x in clients]))
+    assert sum(x.size for x in jax.tree.leaves(model_shapes(experiment))) == 1_626_442
 
 
 @pytest.mark.slow
