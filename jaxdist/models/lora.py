@@ -128,9 +128,10 @@ def _with_rows(params: Params) -> Params:
     """The frozen parameters with the trained rows; a selection keeps the sharding, unlike a scatter."""
     base = {**params["base"]}
     for name, trained in rows(params["lora"]).items():
-        for token, row in trained.items():
-            is_token = jnp.arange(len(base[name]))[:, None] == token
-            base[name] = jnp.where(is_token, row[None].astype(base[name].dtype), base[name])
+        matches = jnp.arange(len(base[name]), dtype=jnp.int32)[:, None] == np.int32([[*trained]])
+        stacked = jnp.stack([*trained.values()])
+        spread = stacked[matches.argmax(1)].astype(base[name].dtype)
+        base[name] = jnp.where(matches.any(1, keepdims=True), spread, base[name])
     return base
 
 

@@ -74,10 +74,12 @@ PARAMS = random_params(MODEL)
 @pytest.mark.medium
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_saved_model_loads_again_with_its_chat_template(tmp_path, kind):
+    words = tokenizer()
+    words.tokenizer_config = {"tokenizer_class": "Qwen2Tokenizer"}
     model, params = KINDS[kind], random_params(KINDS[kind])
     (tmp_path / "chat_template.jinja").write_text("of an earlier model")
     with pytest.warns(UserWarning, match="removed chat_template.jinja"):
-        jd.models.save_pretrained(tmp_path, model, params, tokenizer())
+        jd.models.save_pretrained(tmp_path, model, params, words)
     loaded = jd.models.load_pretrained(tmp_path)
     assert json.loads((tmp_path / "config.json").read_text())["model_type"] == kind
     assert (loaded.model, loaded.tokenizer.chat_template) == (model, TEMPLATE)
@@ -90,6 +92,8 @@ def test_a_saved_model_loads_again_with_its_chat_template(tmp_path, kind):
         ({"hidden_act": "gelu"}, "hidden_act='gelu' in config.json: expected 'silu'"),
         ({"attention_dropout": 0.1}, "attention_dropout=0.1"),
         ({"sliding_window": 64}, "sliding_window=64"),
+        ({"model_type": "mistral"}, "sliding_window=4096"),
+        ({"model_type": "gemma3"}, "type gemma3: expected .* docs/training/language_models.md"),
         ({"model_type": "qwen2", "use_sliding_window": True}, "use_sliding_window=True"),
         ({"layer_types": ["full_attention", "sliding_attention"]}, "layer_types="),
         (

@@ -1,4 +1,4 @@
-"""Llama, Qwen2 and Qwen3 compute what transformers computes, and go back to it."""
+"""Llama, Mistral, Qwen2 and Qwen3 compute what transformers computes, and go back to it."""
 
 import jax
 import numpy as np
@@ -19,6 +19,7 @@ SCALING |= {"rope_type": "llama3", "original_max_position_embeddings": 32, "rope
 KINDS = {
     "llama3": ("llama", {"rope_parameters": SCALING, "pad_token_id": 5}),
     "biases": ("llama", {"attention_bias": True, "mlp_bias": True, "tie_word_embeddings": True}),
+    "mistral": ("mistral", {"sliding_window": None, "head_dim": 12}),
     "qwen2": ("qwen2", {"tie_word_embeddings": True}),
     "qwen3": ("qwen3", {"head_dim": 12, "rms_norm_eps": 1e-2}),
 }
@@ -115,9 +116,13 @@ def compare_random_model(transformers, tmp_path, name):
     tokens = np.random.default_rng(0).integers(0, 289, (2, 48))
     tokens[:, 3] = 5
     assert_same_logits_and_gradients(theirs, loaded, tokens)
+    loaded.tokenizer.tokenizer_config = (
+        {"tokenizer_class": "Qwen2Tokenizer"} if kind == "qwen2" else {}
+    )
     jd.models.save_pretrained(tmp_path / "ours", loaded)
     assert transformers.GenerationConfig.from_pretrained(tmp_path / "ours").eos_token_id == [7, 288]
     assert_same_answer(transformers, tmp_path / "ours", loaded)
+    assert transformers.AutoConfig.from_pretrained(tmp_path / "ours").model_type == kind
 
 
 def compare_smollm2(transformers, tmp_path):

@@ -3,6 +3,7 @@
 import json
 import shutil
 import types
+import unittest.mock
 
 import huggingface_hub
 import pytest
@@ -76,13 +77,25 @@ def test_a_gpt_has_the_context_under_the_name_that_llama_cpp_reads(tmp_path):
     assert read_json(tmp_path / "config.json")["n_ctx"] == 8
 
 
+REPOSITORY = (
+    *("config.json", "model.safetensors", "additional_chat_templates/tool_use.jinja"),
+    *("checkpoint-9/model.safetensors", "checkpoint-9/tokenizer.json", "consolidated.safetensors"),
+)
+
+
 @pytest.fixture
 def hub(original, tmp_path, monkeypatch):
     """A hub with one model, whose cache is `hub.folder`; it notes what is asked of it."""
     hub = types.SimpleNamespace(folder=tmp_path / "cache", patterns=[], lacks=None)
     shutil.copytree(original, hub.folder)
 
-    def download(name, *, allow_patterns, revision):
+    def download(name, *, allow_patterns, ignore_patterns, revision):
+        if name == "some/gated":
+            raise huggingface_hub.errors.GatedRepoError("gated", response=unittest.mock.Mock())
+        chosen = huggingface_hub.utils.filter_repo_objects(
+            REPOSITORY, allow_patterns=allow_patterns, ignore_patterns=ignore_patterns
+        )
+        hub.fetched = list(chosen)
         if hub.lacks in allow_patterns:
             raise huggingface_hub.errors.LocalEntryNotFoundError("offline")
         hub.patterns += allow_patterns
@@ -111,3 +124,13 @@ def test_side_files_are_downloaded_but_an_offline_cache_works_without_them(hub, 
     assert jd.models.load_pretrained("some/model").model == small_llama.MODEL
     assert ("tokenizer.model" in hub.patterns) == (lacks is None)
     assert "*.safetensors" in hub.patterns
+
+
+def test_a_download_leaves_out_copies_of_the_weights(hub):
+    jd.models.load_pretrained("some/model")
+    assert hub.fetched == list(REPOSITORY[:3])
+
+
+def test_a_gated_model_gets_the_advice_to_log_in(hub):
+    with pytest.raises(jd.Refused, match="is gated: accept its terms .* `hf auth login`"):
+        jd.models.load_pretrained("some/gated")

@@ -36,6 +36,7 @@ from jaxdist.models.pretrained import (
 )
 from jaxdist.models.pretrained.hub import CONFIG, GENERATION, read_json
 from jaxdist.models.pretrained.tensor_files import checked_dtype, files_in, read, tensors
+from jaxdist.models.vocabulary import enlarge_embeddings
 from jaxdist.storage import loaded_models
 from jaxdist.type_aliases import Params
 from jaxdist.utils.result_warnings import warn
@@ -91,9 +92,9 @@ def load_pretrained(
 ) -> Pretrained:
     """Loads a model by its name on Hugging Face, or from a folder.
 
-    It reads Llama, SmolLM2, Qwen2 and Qwen3 (`HuggingFaceTB/SmolLM2-135M-Instruct`), GPT-2 in all sizes
-    (`distilbert/distilgpt2`), vision transformers (`google/vit-base-patch16-224`), ResNets of timm
-    (`timm/resnet18.a1_in1k`), and what was fine-tuned from them. A model that is named is downloaded once,
+    It reads Llama, SmolLM2 (`HuggingFaceTB/SmolLM2-135M-Instruct`), Qwen2, Qwen3, Mistral without a sliding
+    window, GPT-2 (`distilbert/distilgpt2`), vision transformers (`google/vit-base-patch16-224`), ResNets of
+    timm (`timm/resnet18.a1_in1k`), and what was fine-tuned from them. A named model is downloaded once,
     into the cache of Hugging Face. The weights may be in several files. The running statistics of a ResNet
     are part of its scales, see `jd.models.ResNet`.
 
@@ -155,6 +156,13 @@ def load_pretrained(
         )
     except KeyError as error:
         raise Refused(f"{folder} has no {error} in its {CONFIG} or its weights") from None
+    tokenizer = _tokenizer(config, folders)
+    if is_language and tokenizer is not None and (trained or (named_folder / peft.CONFIG).exists()):
+        # An adapter may have rows for tokens that its base model lacks.
+        model = model.clone(vocabulary=max(model.vocabulary, tokenizer.get_vocab_size()))
+        tables = {path[0]: x for path, x in leaves.items() if len(path) == 1}
+        tables = enlarge_embeddings(tables, model.vocabulary)
+        leaves = {**leaves, **{(name,): x for name, x in tables.items()}}
     matrices = trained and peft.read(trained, model, is_trained=True)
     if is_language:
         base = base_models.name_of(os.fspath(name), named_folder, trained, folder=folder)
@@ -174,7 +182,6 @@ def load_pretrained(
     )
     params = {"base": params, "lora": matrices} if matrices else params
     classes = None if is_language else family.classes_of(config)
-    tokenizer = _tokenizer(family, folders)
     _name_unused(folders, tokenizer)
     if is_language:
         model = model.clone(source=source_files.read_source(config, folders, tokenizer))
@@ -187,7 +194,9 @@ def _family_of(name: str | os.PathLike[str], config: Mapping[str, Any]) -> Modul
     kind = config.get("model_type", "" if "architecture" in config else "unknown")
     if kind not in FAMILIES:
         raise Refused(
-            f"{name} is a model of type {kind}: expected Llama, Qwen2, Qwen3, GPT-2, ViT or a ResNet of timm"
+            f"{name} is a model of type {kind}: expected Llama, Mistral, Qwen2, Qwen3, GPT-2, ViT or a "
+            'ResNet of timm; for another family, see "Your own model" in docs/training/language_models.md, '
+            "or docs/training/models.md"
         )
     return FAMILIES[kind]
 
@@ -236,13 +245,13 @@ def _leaves(family: ModuleType, folder: Path, model: nn.Module) -> layer_tensors
     return leaves
 
 
-def _tokenizer(family: ModuleType, folders: Sequence[Path]) -> Any:
+def _tokenizer(config: Mapping[str, Any], folders: Sequence[Path]) -> Any:
     """The tokenizer of the first folder that has one, with the settings of the folders up to it, or None."""
     settings: dict[str, Any] = {}
     for folder in folders:
         settings = tokenizer_settings.in_folder(folder) | settings
         if (tokenizer := hub.tokenizer(folder)) is not None:
-            return tokenizer_settings.completed(tokenizer, settings, is_llama=family is llama)
+            return tokenizer_settings.completed(tokenizer, settings, config.get("model_type"))
     return None
 
 
@@ -307,7 +316,7 @@ def described(trained: Trained) -> Pretrained:
         return Pretrained(model, trained.params)
     tokenizer = hub.tokenizer_of(metadata["tokenizer"])
     settings = metadata.get("tokenizer_config", {})
-    tokenizer_settings.completed(tokenizer, settings, is_llama=isinstance(model, Llama))
+    tokenizer_settings.completed(tokenizer, settings, config["model_type"])
     return Pretrained(model, trained.params, tokenizer)
 
 

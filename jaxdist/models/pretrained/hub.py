@@ -22,6 +22,9 @@ FILES = ["*.json", "adapter_model.safetensors", "*.jinja", MERGES]
 LICENSES = ("LICENSE*", "NOTICE*", "USE_POLICY*")
 # Only an export needs these.
 SIDE_FILES = [SENTENCEPIECE, *LICENSES]
+# Checkpoints of a training, and Mistral's second copy of its weights.
+COPIES = ["checkpoint-*/*", "*/*.safetensors", "consolidated*.safetensors"]
+LOG_IN = "log in with `hf auth login`, or set HF_TOKEN"
 INSTALL = "pip install 'tokenizers<1' huggingface_hub"
 
 
@@ -144,11 +147,17 @@ def _download(name: str, files: list[str], revision: str | None) -> Path:
             f"{name} is not a folder, and downloading it needs a package: {INSTALL}"
         ) from None
     try:
-        return Path(hub.snapshot_download(name, allow_patterns=files, revision=revision))
+        return Path(
+            hub.snapshot_download(
+                name, allow_patterns=files, ignore_patterns=COPIES, revision=revision
+            )
+        )
     except hub.errors.HFValidationError:
         reason = "it is neither a folder nor a name like openai-community/gpt2"
+    except hub.errors.GatedRepoError:
+        reason = f"it is gated: accept its terms at https://huggingface.co/{name}, and {LOG_IN}"
     except hub.errors.RepositoryNotFoundError:
-        reason = "Hugging Face has no model of this name, or access to it is restricted"
+        reason = f"Hugging Face has no model of this name; if it is private, {LOG_IN}"
     except hub.errors.RevisionNotFoundError:
         reason = f"it has no revision {revision}"
     except Exception as error:

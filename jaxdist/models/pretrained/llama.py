@@ -1,4 +1,4 @@
-"""Llama, SmolLM2, Qwen2 and Qwen3 as Hugging Face stores them, and `Llama`.
+"""Llama, SmolLM2, Mistral, Qwen2 and Qwen3 as Hugging Face stores them, and `Llama`.
 
 Grattafiori et al., The Llama 3 Herd of Models, 2024. arXiv:2407.21783
 Allal et al., SmolLM2: When Smol Goes Big, 2025. arXiv:2502.02737
@@ -24,8 +24,20 @@ from jaxdist.models.pretrained.tensor_files import Stacked, Tensors
 Path = tuple[str, ...]
 ARCHITECTURES = {
     "llama": "LlamaForCausalLM",
+    "mistral": "MistralForCausalLM",
     "qwen2": "Qwen2ForCausalLM",
     "qwen3": "Qwen3ForCausalLM",
+}
+# The options for which the types have different defaults in transformers.
+DEFAULTS = {
+    "llama": {"max_position_embeddings": 2048},
+    "mistral": {
+        "max_position_embeddings": 131072,
+        "num_key_value_heads": 8,
+        "sliding_window": 4096,
+    },
+    "qwen2": {"max_position_embeddings": 32768, "num_key_value_heads": 32},
+    "qwen3": {"max_position_embeddings": 32768, "num_key_value_heads": 32, "head_dim": 128},
 }
 # The names of the layers of a block, and of the other parameters, by their names in `Llama`.
 BLOCK = {
@@ -99,17 +111,16 @@ def model_of(config: Mapping[str, Any], generation: Mapping[str, Any]) -> Llama:
       Refused: an option is unknown, or has a value that is not implemented.
     """
     kind = config["model_type"]
+    config = {**DEFAULTS[kind], **config}
     _check_options(config)
     sizes = {ours: config[theirs] for ours, theirs in SIZES.items()}
-    # The defaults are those of transformers.
-    kv_heads = config.get("num_key_value_heads", None if kind == "llama" else 32)
-    head_size = config.get("head_dim", 128 if kind == "qwen3" else None)
+    head_size = config.get("head_dim")
     biased, padding = bool(config.get("attention_bias")), config.get("pad_token_id")
     base, scaling = _rope(config)
     model = Llama(
         **sizes,
-        context=config.get("max_position_embeddings", 2048 if kind == "llama" else 32768),
-        kv_heads=kv_heads or sizes["heads"],
+        context=config["max_position_embeddings"],
+        kv_heads=config.get("num_key_value_heads") or sizes["heads"],
         head_size=head_size,
         rope_base=base,
         rope_scaling=scaling,
@@ -135,6 +146,8 @@ def _check_options(config: Mapping[str, Any]) -> None:
     # Qwen names a window even if it uses none.
     read = {*READ, "mlp_bias" if kind == "llama" else "sliding_window", "attention_bias"}
     known |= {"sliding_window": (None,)} if kind == "llama" else {"mlp_bias": (False,)}
+    if kind == "mistral":
+        known |= {"sliding_window": (None,), "attention_bias": (False, None)}
     known_values.check(config, known, model="the models that jaxdist implements")
     for name, value in config.items():
         if (
@@ -164,14 +177,23 @@ def _rope(config: Mapping[str, Any]) -> tuple[float, Any]:
     return base, tuple(given[x] for x in SCALING) if given else None
 
 
+def find_type(model: Llama) -> str:
+    """The `model_type` under which transformers knows a model."""
+    if model.qk_norm:
+        return "qwen3"
+    if model.qkv_bias and not model.out_bias:
+        return "qwen2"
+    was_mistral = model.source is not None and model.source.config.get("model_type") == "mistral"
+    return "mistral" if was_mistral and not (model.qkv_bias or model.mlp_bias) else "llama"
+
+
 def config_of(model: Llama, params: Mapping[Path, np.ndarray]) -> dict[str, Any]:
     """The config.json of a model, for versions 4 and 5 of transformers.
 
     Raises:
       Refused: no model of transformers has this combination of biases and norms.
     """
-    only_qkv = model.qkv_bias and not model.out_bias
-    kind = "qwen3" if model.qk_norm else "qwen2" if only_qkv else "llama"
+    kind = find_type(model)
     unequal = model.qkv_bias != model.out_bias
     if (unequal and kind != "qwen2") or (model.mlp_bias and kind != "llama"):
         raise Refused(
@@ -190,7 +212,8 @@ def config_of(model: Llama, params: Mapping[Path, np.ndarray]) -> dict[str, Any]
         "rms_norm_eps": model.epsilon,
         "rope_theta": model.rope_base,
         "rope_scaling": scaling and {"rope_type": "llama3", **scaling},
-        **({} if kind == "qwen2" else {"attention_bias": model.qkv_bias}),
+        **({"attention_bias": model.qkv_bias} if kind in ("llama", "qwen3") else {}),
+        **({"sliding_window": None} if kind == "mistral" else {}),
         **({"mlp_bias": model.mlp_bias} if kind == "llama" else {}),
         "tie_word_embeddings": model.tied,
         "torch_dtype": "float32",

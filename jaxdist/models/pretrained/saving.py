@@ -8,7 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 from flax import linen as nn
-from flax.traverse_util import flatten_dict
+from flax.traverse_util import flatten_dict, unflatten_dict
 from jax.typing import DTypeLike
 
 from jaxdist.errors import Refused
@@ -33,7 +33,7 @@ from jaxdist.models.pretrained import (
     vit,
 )
 from jaxdist.models.pretrained.folder_writing import SHARD_BYTES, as_text
-from jaxdist.models.pretrained.hub import CONFIG, GENERATION, SENTENCEPIECE, TOKENIZER
+from jaxdist.models.pretrained.hub import CONFIG, END, GENERATION, SENTENCEPIECE, TOKENIZER
 from jaxdist.models.pretrained.tensor_files import checked_dtype
 from jaxdist.models.resnet import ResNet
 from jaxdist.models.vit import ViT
@@ -60,8 +60,9 @@ def save_pretrained(
 
     A language model is converted and written one tensor at a time. If it comes from `load_pretrained`, it
     keeps the other options of its config, its licenses, and `tokenizer.model`, `vocab.json` and `merges.txt`
-    unless `tokenizer` has another vocabulary. The tensors of a ResNet get timm's names, but loading such a
-    folder in timm has not been tested.
+    unless `tokenizer` has another vocabulary. A Qwen2 with a tokenizer of another kind is written as a Llama
+    with the same logits, because transformers would replace that tokenizer. The tensors of a ResNet get
+    timm's names, but loading such a folder in timm has not been tested.
 
     Args:
       folder: a path or a URL; created if missing. An earlier model is replaced when the new one is complete.
@@ -99,6 +100,9 @@ def save_pretrained(
         )
     if isinstance(model, GPT | Llama) and tokenizer is not None:
         model = gpt2.with_end(model, tokenizer)
+    is_qwen2 = isinstance(model, Llama) and llama.find_type(model) == "qwen2"
+    if is_qwen2 and tokenizer is not None and not tokenizer_settings.suits_qwen2(tokenizer):
+        model, params = _convert_to_llama(model, params)
     config, tensors = _stored_form(family, model, params, dtype)
     if dtype != np.float32:
         config["torch_dtype"] = dtype.name
@@ -209,6 +213,14 @@ def _path(folder: Any) -> Any:
     return folder if hasattr(folder, "fs") else os.fspath(folder)
 
 
+def _convert_to_llama(model: Any, params: Params) -> tuple[Llama, Params]:
+    """A Qwen2 as a Llama, whose attention also has a bias for its output."""
+    flat: dict[Any, Any] = flatten_dict(params)
+    root = ("base",) if "lora" in params else ()
+    flat[*root, "blocks", "attention_out", "bias"] = np.zeros((model.layers, model.width), "f4")
+    return model.clone(out_bias=True), unflatten_dict(flat)
+
+
 def _stored_form(
     family: ModuleType, model: Any, params: Params, dtype: Any
 ) -> tuple[dict[str, Any], dict[str, Tensor]]:
@@ -232,6 +244,10 @@ def _tokenizer_files(
         return {}
     texts = {TOKENIZER: tokenizer_settings.file_of(tokenizer)}
     settings = tokenizer_settings.to_save(tokenizer, is_gpt=isinstance(model, GPT))
+    is_qwen = isinstance(model, Llama) and llama.find_type(model).startswith("qwen")
+    if is_qwen and tokenizer_settings.plain(tokenizer).token_to_id(END) is None:
+        # Otherwise transformers adds that token, for which the model has no row.
+        settings = dict.fromkeys(("eos_token", "pad_token", "unk_token")) | settings
     if lists_added_tokens:  # A reader of tokenizer.model finds these only here.
         settings[tokenizer_settings.LISTED] = tokenizer_settings.list_added_tokens(tokenizer)
     if settings:

@@ -5,6 +5,7 @@ a tokenizer of transformers, so that both kinds can be passed to the same functi
 """
 
 import hashlib
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -90,10 +91,14 @@ def attach(tokenizer: Any, settings: Mapping[str, Any]) -> None:
     tokenizer.tokenizer_config = {name: x for name, x in settings.items() if name not in dropped}
 
 
-def completed(tokenizer: Any, settings: Mapping[str, Any], *, is_llama: bool) -> Any:
+def completed(tokenizer: Any, settings: Mapping[str, Any], model_type: str | None = None) -> Any:
     """Applies the settings to a tokenizer that has just been read from its file."""
     attach(tokenizer, settings)
-    if is_llama and _class_of(settings) != QWEN:  # stored runs of Qwen follow the file
+    if model_type in (
+        "llama",
+        "qwen2",
+        "qwen3",
+    ):  # Mistral follows the file, whatever its class is.
         _split_like_transformers(tokenizer, settings)
     tokenizer.loaded_digest = _digest(tokenizer.to_str())
     return tokenizer
@@ -104,7 +109,7 @@ def copy_of(tokenizer: Any) -> Any:
     copy, settings = hub.tokenizer_of(plain(tokenizer).to_str()), to_save(tokenizer, is_gpt=True)
     copy.no_truncation()
     copy.no_padding()
-    completed(copy, settings, is_llama=False)
+    completed(copy, settings)
     copy.file_text, copy.tokenizer_config = file_of(tokenizer), settings
     return copy
 
@@ -170,6 +175,20 @@ def _split_like_transformers(tokenizer: Any, settings: Mapping[str, Any]) -> Non
         scheme = "never" if has_space is False else "always" if settings.get("legacy") else "first"
         tokenizer.normalizer = None
         tokenizer.pre_tokenizer = pre_tokenizers.Metaspace(prepend_scheme=scheme, split=False)
+
+
+def suits_qwen2(tokenizer: Any) -> bool:
+    """Whether a tokenizer names or equals the class that transformers gives every model of the type qwen2."""
+    if _class_of(getattr(tokenizer, "tokenizer_config", {})) == QWEN:
+        return True
+    parts = json.loads(plain(tokenizer).to_str())
+    steps = (parts["pre_tokenizer"] or {}).get("pretokenizers", [{}])
+    return (
+        parts["model"]["type"] == "BPE"
+        and parts["normalizer"] == {"type": "NFC"}
+        and [step.get("type") for step in steps] == ["Split", "ByteLevel"]
+        and steps[0]["pattern"] == {"Regex": QWEN_WORDS}
+    )
 
 
 def special_tokens(tokenizer: Any) -> dict[str, str]:
