@@ -16,7 +16,7 @@ def experiment(
     file: str = "",
     model: str = "distilbert/distilgpt2",
     lora: int = 0,
-    context: int = 128,
+    context: int | None = None,
     workers: int = 2,
     learning_rate: float = 5e-5,
     period: int = 10,
@@ -30,7 +30,7 @@ def experiment(
       file: your text, such as novel.txt or "novels/*.txt"
       model: a name on Hugging Face, or a folder
       lora: the rank of the LoRA matrices; 0 trains all weights
-      context: the tokens of a row
+      context: the tokens of a row (default: 128, or what chats need)
       workers: the number of workers
       learning_rate: the learning rate of the optimizer
       period: the local steps between two outer steps
@@ -54,6 +54,7 @@ def experiment(
             tokenizer=pretrained.tokenizer,
             file=file,
             context=context,
+            default_context=128,
             lora_rank=lora,  # 8 trains only LoRA matrices of rank 8
             base_model=model,
             test_windows=32,

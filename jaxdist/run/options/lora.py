@@ -15,7 +15,7 @@ class LoRA:
       lora: train only LoRA matrices of this rank
       lora_alpha: LoRA's update is scaled by alpha / rank (default: twice the rank)
       lora_layers: the layers that get LoRA, such as q_proj v_proj (default: all dense layers of the blocks)
-      lora_tokens: tokens whose embeddings LoRA trains too (default: a new closing token of --chat-template)
+      lora_tokens: tokens whose embeddings LoRA trains too, or none (default: the added tokens that count)
       adapter: the name or folder of a LoRA adapter for --model in PEFT's format, which is trained further
       frozen_bfloat16: keep the frozen weights of LoRA in bfloat16, which halves their memory
     """
@@ -53,10 +53,11 @@ class LoRA:
 
     def to_task_arguments(self) -> dict[str, Any]:
         """Returns the keywords for `jd.tasks.text`. `adapter` is for `jd.models.load_pretrained`."""
+        tokens = () if self.lora_tokens == ("none",) else self.lora_tokens or None
         return {
             "lora_rank": 0 if self.adapter else self.lora,  # An adapter replaces a recipe's rank.
             "lora_alpha": self.lora_alpha,
             "lora_layers": self.lora_layers or None,
-            "lora_tokens": self.lora_tokens or None,
+            "lora_tokens": tokens,
             "frozen_dtype": "bfloat16" if self.frozen_bfloat16 else None,
         }

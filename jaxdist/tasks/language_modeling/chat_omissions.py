@@ -1,10 +1,12 @@
 """Finds the parts of a chat that a template leaves out, by rendering it with a tag in each of them."""
 
+import contextlib
 import re
 from collections import Counter
 from typing import NamedTuple
 
 from jaxdist.errors import Refused
+from jaxdist.tasks.language_modeling import chat_turns
 from jaxdist.tasks.language_modeling.chat_records import REASONING, Chat, Message
 from jaxdist.tasks.language_modeling.chat_rendering import ChatTemplate
 
@@ -32,6 +34,11 @@ def of(template: ChatTemplate, chat: Chat) -> Omissions:
     tagged = [_tagged(message, index, parts) for index, message in enumerate(chat.messages)]
     text = template.render(chat._replace(messages=tagged))
     present = {*map(int, TAGS.findall(text))}
+    if len(present) < len(parts):  # The finished chat may lack what a prompt or a last answer has.
+        skipped = {i for i, message in enumerate(tagged) if message.get("weight") == 0}
+        with contextlib.suppress(Refused):
+            passages = chat_turns.render_passages(template, chat._replace(messages=tagged), skipped)
+            present.update(int(tag) for x in passages for tag in TAGS.findall(x.text))
     lost = [part for number, part in enumerate(parts) if number not in present]
     kept = [part for number, part in enumerate(parts) if number in present]
     counts = Counter(kind for _, kind in lost)

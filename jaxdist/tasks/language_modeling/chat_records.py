@@ -57,6 +57,12 @@ def is_list(value: Any) -> bool:
     return isinstance(value, list | tuple | np.ndarray)
 
 
+def count_common(first: Sequence[Any], second: Sequence[Any]) -> int:
+    """The length of the common beginning of two texts or lists."""
+    differences = (i for i, (x, y) in enumerate(zip(first, second, strict=False)) if x != y)
+    return next(differences, min(len(first), len(second)))
+
+
 def _exchange(record: Mapping[str, Any], columns: Sequence[str]) -> list[Message]:
     """A prompt and its answer, each as texts or as messages. Answers inside of the prompt do not count."""
     *asked, answer = (name for name in columns if record.get(name) is not None)

@@ -66,15 +66,7 @@ class ChatTemplate:
     @cached_property
     def closing(self) -> str:
         """The token that follows an answer; empty if it is not an added token."""
-        return self._token_after_answer()
-
-    @cached_property
-    def earlier_closing(self) -> str:
-        """The same if a question follows. OLMo 3 and gpt-oss then write another token."""
-        return self._token_after_answer(QUESTION) if self.closing else ""
-
-    def _token_after_answer(self, *later: Message) -> str:
-        text = self._attempt({"role": "assistant", "content": "Ahoy"}, *later)
+        text = self._attempt({"role": "assistant", "content": "Ahoy"})
         rest = text.partition("Ahoy")[2].replace(END, "").lstrip()
         return max((token for token in self._added if rest.startswith(token)), key=len, default="")
 

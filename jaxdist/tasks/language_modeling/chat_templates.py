@@ -83,10 +83,11 @@ def _chosen(choice: str, tokenizer: Any, first: str) -> Any:
     return source
 
 
-def of_tokenizer(tokenizer: Any) -> ChatTemplate:
-    """The default template of a result of `with_template`."""
+def list_closing(tokenizer: Any) -> list[int]:
+    """The token that closes an answer in the default template of a result of `with_template`, if any."""
     added = [token.content for token in tokenizer.get_added_tokens_decoder().values()]
-    return ChatTemplate(find_source(tokenizer), tokenizer.special_tokens_map, added)
+    closing = ChatTemplate(find_source(tokenizer), tokenizer.special_tokens_map, added).closing
+    return [tokenizer.token_to_id(closing)] if closing else []
 
 
 def find_source(tokenizer: Any, name: str = "default") -> str:

@@ -4,6 +4,7 @@ import array
 import bisect
 import itertools
 import json
+import math
 import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -26,6 +27,9 @@ from jaxdist.utils.data_choices import keep_held_out
 OPEN_ROWS = 64  # a chat goes into the fullest of these open rows that it fits into
 TRAIN, TEST, COPY = range(3)  # the sides of the split
 LISTED_AT_ONCE = 1 << 16
+# A derived context holds this share of the passages, and any other that is at most twice as long as these.
+HELD_SHARE = 0.99
+CONTEXT_MULTIPLE = 64
 
 
 class Chats(NamedTuple):
@@ -34,23 +38,27 @@ class Chats(NamedTuple):
     Attributes:
       train: the rows to train on.
       test: the rows of the held-out chats.
+      context: the number of tokens that a row predicts.
       digests: a hash of each chat in `train`, uint64.
       totals: the numbers of chats in `train` and `test`, of those that were `cut` to the context or
         `dropped` because no answer was left in it, of those that are `unanswered` at any length, and of
-        `copies` of training chats; and the numbers of answers that are `blank`, `marked_bad`, or `emptied`
-        by the template.
+        `copies` of training chats; that of their `passages`; and the numbers of answers that are `blank`,
+        `marked_bad`, or `emptied` by the template.
       omitted: the number of each kind of part that the template has left out.
       closing: the tokens that close an answer.
+      added: the added tokens that count.
       remarks: log messages about the records.
       warnings: messages about the records and files that are left out.
     """
 
     train: Rows
     test: Rows
+    context: int
     digests: np.ndarray
     totals: Counter[str]
     omitted: dict[str, int]
     closing: list[int]
+    added: list[int]
     remarks: list[str]
     warnings: list[str]
 
@@ -63,38 +71,35 @@ def load(
     packs: bool,
     holds_out: bool = False,
     trained: Chats | None = None,
+    max_context: int | None = None,
+    as_records: bool = False,
 ) -> Chats:
     """Packs the chats of a source into rows of `context + 1` tokens.
 
-    The disk has the tokens of each chat once, and the numbers of the chats of each row.
+    The disk has the tokens of each passage once, and the numbers of the passages of each row.
 
     Args:
       reader: the source.
       tokenizer: a result of `chat_templates.with_template`.
       context: the number of tokens that a row predicts. A longer chat loses its end.
-      packs: whether a row may have several chats.
+      packs: whether a row may have several passages.
       holds_out: whether one chat in ten goes into `test`. Its copies go with it.
       trained: if given, all chats go into `test`, except for the copies of these.
+      max_context: if given, the context grows up to this length, until it holds nearly all chats.
+      as_records: whether each row has the passages of exactly one chat.
 
     Raises:
       Refused: a record is not a chat, or the template rejects it.
     """
-    plain = plain_copy(tokenizer)
-    plain.post_processor = None  # it would trim the offsets of tokens that are white space
-    templates = (
-        chat_templates.find_source(tokenizer),
-        chat_templates.find_source(tokenizer, "tool_use"),
-    )
-    special = tokenizer.special_tokens_map
-    encoding = Encoding(
-        name="chats",
-        about=(plain.to_str(), tokenizer.chat_template, special, context),
-        dtypes={"tokens": token_cache.dtype_of(plain), **chat_encoding.DTYPES},
-        make_encoder=partial(ChatEncoder, tokenizer.to_str(), templates, special, context + 1),
-    )
-    split = trained.train.digest() if trained else holds_out
-    chats, folder = token_cache.load(reader, encoding)
+    chats, folder = _tokenize(reader, tokenizer, max_context or context)
+    if max_context:
+        sizes = np.diff(chats["ends"], prepend=0)
+        context = min(max_context, max(context, _derive_context(sizes)))
+        if sizes.max(initial=0) > context + 1:
+            reader = Reader(reader.source, reader.options)
+            chats, folder = _tokenize(reader, tokenizer, context)
 
+    split = trained.train.digest() if trained else holds_out
     sides = array_cache.load_or_create(
         folder / token_cache.make_key(folder.name, "sides", split),
         lambda: {"sides": _choose_sides(chats["digests"], holds_out, trained)},
@@ -103,8 +108,8 @@ def load(
         sides = np.where(keep_held_out("held-out chats", None, sides == TEST), TEST, TRAIN)
 
     layout = array_cache.load_or_create(
-        folder / token_cache.make_key(folder.name, packs, digest_of([sides])),
-        partial(_arrange, chats, sides, context + 1, packs=packs),
+        folder / token_cache.make_key(folder.name, context, packs, as_records, digest_of([sides])),
+        partial(_arrange, chats, sides, context + 1, packs=packs, as_records=as_records),
     )
     totals = reader.counts["totals"] + Counter(json.loads(layout["totals"].tobytes()))
 
@@ -119,13 +124,45 @@ def load(
     return Chats(
         train=_rows(chats, layout, "train", context + 1),
         test=_rows(chats, layout, "test", context + 1),
+        context=context,
         digests=layout["train_digests"],
         totals=totals,
         omitted=dict(reader.counts["omitted"]),
-        closing=sorted(map(plain.token_to_id, reader.counts["closing"])),
+        closing=sorted(map(tokenizer.token_to_id, reader.counts["closing"])),
+        added=sorted(map(int, reader.counts["added"])),
         remarks=reader.remarks(),
         warnings=warnings,
     )
+
+
+def _tokenize(reader: Reader, tokenizer: Any, context: int) -> token_cache.Cache:
+    plain = plain_copy(tokenizer)
+    plain.post_processor = None  # it would trim the offsets of tokens that are white space
+    templates = (
+        chat_templates.find_source(tokenizer),
+        chat_templates.find_source(tokenizer, "tool_use"),
+    )
+    special = tokenizer.special_tokens_map
+    encoding = Encoding(
+        name="chats",
+        about=(plain.to_str(), tokenizer.chat_template, special, context),
+        dtypes={"tokens": token_cache.dtype_of(plain), **chat_encoding.DTYPES},
+        make_encoder=partial(ChatEncoder, tokenizer.to_str(), templates, special, context + 1),
+    )
+    return token_cache.load(reader, encoding)
+
+
+def _derive_context(sizes: np.ndarray) -> int:
+    """A context for passages of these sizes. A rare long one must not cost every step its memory.
+
+    >>> _derive_context(np.array([700] * 99 + [1200])), _derive_context(np.array([700] * 99 + [9000]))
+    (1216, 704)
+    """
+    if not len(sizes):
+        return CONTEXT_MULTIPLE
+    usual = np.quantile(sizes, HELD_SHARE, method="inverted_cdf")
+    longest = int(sizes[sizes <= 2 * usual].max())
+    return math.ceil((longest - 1) / CONTEXT_MULTIPLE) * CONTEXT_MULTIPLE
 
 
 def _choose_sides(digests: np.ndarray, holds_out: bool, trained: Chats | None) -> np.ndarray:
@@ -147,22 +184,37 @@ def _choose_sides(digests: np.ndarray, holds_out: bool, trained: Chats | None) -
     return np.frombuffer(sides, np.uint8)
 
 
-def _arrange(chats: Arrays, sides: np.ndarray, length: int, *, packs: bool) -> Arrays:
-    """The chats of each row of both sides, and what is reported about them."""
+def _arrange(
+    chats: Arrays, sides: np.ndarray, length: int, *, packs: bool, as_records: bool
+) -> Arrays:
+    """The passages of each row of both sides, and what is reported about them."""
     sizes = np.diff(chats["ends"], prepend=0)
+    owners = np.repeat(np.arange(len(sides)), chats["passages"])
+    fits = np.ones(len(sizes), bool)
+    if as_records:
+        chat_starts = (chats["ends"] - sizes)[owners.searchsorted(owners)]
+        fits = chats["ends"] - chat_starts <= length
+
     layout = {}
     for name, side in {"train": TRAIN, "test": TEST}.items():
-        numbers = np.flatnonzero(sides == side)
-        rows = _pack(_iterate(sizes[numbers]), length, shares_rows=packs)
+        numbers = np.flatnonzero((sides[owners] == side) & fits)
+        if as_records:
+            _, records = np.unique(owners[numbers], return_inverse=True)
+            record_sizes = np.bincount(records, sizes[numbers]).astype(int)
+            rows = _pack(_iterate(record_sizes), length, shares_rows=False)[records]
+        else:
+            rows = _pack(_iterate(sizes[numbers]), length, shares_rows=packs)
         layout[f"{name}_members"] = numbers[np.argsort(rows, kind="stable")]
         layout[f"{name}_bounds"] = np.append(0, np.cumsum(np.bincount(rows)))
         layout[f"{name}_counted"] = np.bincount(rows, chats["counted"][numbers]).astype(np.int32)
-        layout[f"{name}_digests"] = chats["digests"][numbers]
+        layout[f"{name}_digests"] = chats["digests"][sides == side]
 
-    trained_files = chats["file_ends"].searchsorted(chats["ends"][sides == TRAIN])
+    trained_files = chats["file_ends"].searchsorted(chats["ends"][sides[owners] == TRAIN])
     layout["untrained_files"] = np.setdiff1d(np.arange(len(chats["file_ends"])), trained_files)
     train, test, copies = np.bincount(sides, minlength=3).tolist()
-    totals = {"train": train, "test": test, "copies": copies, "cut": int(chats["is_cut"].sum())}
+    cut = np.union1d(np.flatnonzero(chats["is_cut"]), owners[~fits])
+    totals = {"train": train, "test": test, "copies": copies, "cut": len(cut)}
+    totals["passages"] = len(sizes)
     return layout | {"totals": token_cache.as_array(totals)}
 
 
@@ -217,7 +269,7 @@ def _is_held_out(train: int, test: int) -> bool:
 
 
 def _pack(sizes: Iterable[int], length: int, *, shares_rows: bool) -> np.ndarray:
-    """The row of each chat. Rows are numbered in the order in which they are closed.
+    """The row of each passage. Rows are numbered in the order in which they are closed.
 
     >>> _pack([3, 4, 1, 2], 5, shares_rows=True).tolist()
     [0, 1, 1, 0]

@@ -27,7 +27,12 @@ MAX_FIGURES = 16
 
 
 class Reading(NamedTuple):
-    """How files are read; the attributes are arguments of `jd.tasks.text`, or sizes of its model."""
+    """How files are read; the attributes are arguments of `jd.tasks.text`, or sizes of its model.
+
+    Attributes:
+      max_context: if given, chats may enlarge the context up to this length.
+      may_cut: whether a chat may be longer than the context.
+    """
 
     context: int
     vocabulary: int
@@ -35,6 +40,8 @@ class Reading(NamedTuple):
     special: Special
     held_out: Any
     options: examples.Options
+    max_context: int | None = None
+    may_cut: bool = True
 
 
 class HeldOut(NamedTuple):
@@ -65,6 +72,7 @@ class Corpus(NamedTuple):
         which are compared with the training data.
       parts: the held-out rows of each file or text, by its name, if it may get a figure of its own.
       separators: the tokens with which a document begins, unless the rows have `segments`.
+      added: the added tokens of the tokenizer that the loss counts.
       closing: the tokens that close an answer.
     """
 
@@ -75,6 +83,7 @@ class Corpus(NamedTuple):
     read_held_out: Callable[..., HeldOut]
     parts: Mapping[str, Rows]
     separators: tuple[int, ...] = ()
+    added: Sequence[int] = ()
     closing: Sequence[int] = ()
 
 
@@ -162,16 +171,17 @@ def _unseen(
 
 
 def of_chats(
-    source: Source, how: Reading, *, packs: bool, template: str, may_split: bool = True
+    source: Source, how: Reading, *, packs: bool, template: str, as_records: bool = False
 ) -> Corpus:
-    """The rows of chats; without `packs` each has one chat. `template` is its name for the log.
+    """The rows of chats; without `packs` each has one passage. `template` is its name for the log.
 
-    Without `may_split`, no chat of the source is held out.
+    With `as_records`, each row has one whole chat, and no chat of the source is held out.
     """
 
-    def load(source: Source, **split: Any) -> chats.Chats:
+    def load(source: Source, **options: Any) -> chats.Chats:
         reader = examples.Reader(source, how.options)
-        return chats.load(reader, how.tokenizer, context=how.context, packs=packs, **split)
+        options = {"packs": packs and not as_records, **options}
+        return chats.load(reader, how.tokenizer, context=how.context, **options)
 
     def load_held_out(given: Any, *, is_compared: bool = True) -> tuple[chats.Chats, Source]:
         other = sources.find(given, option="held_out", is_trained=False)
@@ -183,7 +193,23 @@ def of_chats(
         loaded, _ = load_held_out(given, is_compared=is_compared)
         return HeldOut(loaded.test if is_compared else loaded.train)
 
-    mine = held = load(source, holds_out=may_split and how.held_out is None)
+    holds_out = not as_records and how.held_out is None
+    mine = load(source, holds_out=holds_out, max_context=how.max_context, as_records=as_records)
+    too_long = mine.totals["cut"] + mine.totals["dropped"]
+    if too_long and not how.may_cut:
+        raise Refused(
+            f"{too_long:,} chats of {source.name} would lose their ends in the default context of "
+            f"{how.context:,} tokens, and sites and private runs do not derive the context from their data; "
+            "choose one that holds your chats, the same at all sites, and write context=N (--context N)"
+        )
+    if as_records and not packs and mine.totals["passages"] > mine.totals["train"]:
+        raise Refused(
+            "the chat template gives the answers of a chat different prompts, which the model cannot keep "
+            "apart in one row, because it takes neither mask nor segments; end each chat after one answer"
+        )
+    is_derived = mine.context != how.context
+    how = how._replace(context=mine.context)
+    held = mine
     remarks = _chat_remarks(mine, how)
     parts = {}
     file_remarks = []
@@ -221,10 +247,12 @@ def of_chats(
         *mine.remarks,
         *file_remarks,
     ]
+    if is_derived:
+        lines.append(f"context={how.context} follows from the lengths of the chats")
     if "strftime_now" in str(how.tokenizer.chat_template):
         lines.append(f"the chat template gets the date {chat_rendering.DATE:%Y-%m-%d} on every day")
     return Corpus(
-        [mine.train], [1.0], [held.test], lines, read_held_out, parts, closing=mine.closing
+        [mine.train], [1.0], [held.test], lines, read_held_out, parts, (), mine.added, mine.closing
     )
 
 

@@ -3,6 +3,7 @@
 import hashlib
 import itertools
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -61,28 +62,45 @@ def load_tokenizer(source: str) -> Any:
     return tokenizer
 
 
+class AddedTokens:
+    """Counts the tokens that were added to a vocabulary, which a pretrained model may never have seen."""
+
+    def __init__(self, tokenizer: Any) -> None:
+        added = [*tokenizer.get_added_tokens_decoder()]
+        self._is_added = np.zeros(max(added, default=0) + 2, bool)
+        self._is_added[added] = True
+
+    def count(self, ids: np.ndarray, counts: Counter[str]) -> None:
+        """Counts those among some tokens, by the texts of their numbers."""
+        counts.update(map(str, ids[self._is_added.take(ids, mode="clip")].tolist()))
+
+
 class DocumentEncoder:
     """An `Encoder` of documents, with the tokenizer of a JSON text."""
 
     def __init__(self, source: str, frame: Frame, dtype: np.dtype) -> None:
         self._tokenizer = load_tokenizer(source)
+        self._added = AddedTokens(self._tokenizer)
         self._frame = frame
         self._dtype = dtype
         self._end = None if frame.last is None else self._tokenizer.id_to_token(frame.last)
 
     def __call__(self, reader: Reader, records: Iterator[Record]) -> Iterator[Arrays]:
         """The arrays of `join_pieces` for some records."""
-        return join_pieces(self._encode(reader.documents(records)), self._frame)
+        encoded = self._encode(reader.documents(records), reader.counts["added"])
+        return join_pieces(encoded, self._frame)
 
     def _encode(
-        self, documents: Iterator[Document]
+        self, documents: Iterator[Document], added: Counter[str]
     ) -> Iterator[tuple[Document, Piece, np.ndarray]]:
         pairs = ((document, piece) for document in documents for piece in self._cut(document))
         for batch in make_batches(pairs, lambda pair: len(pair[1].text)):
             texts = [piece.text for _, piece in batch]
             encoded = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
             for (document, piece), tokens in zip(batch, encoded, strict=True):
-                yield document, piece, np.array(tokens.ids[piece.overlap :], self._dtype)
+                ids = np.array(tokens.ids[piece.overlap :], self._dtype)
+                self._added.count(ids, added)
+                yield document, piece, ids
 
     def _cut(self, document: Document) -> Iterator[Piece]:
         if isinstance(document.chunks, Piece):  # A long file arrives in pieces.

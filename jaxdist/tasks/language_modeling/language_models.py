@@ -17,6 +17,7 @@ from jaxdist.models.cross_entropy import tiled_cross_entropy
 from jaxdist.models.cross_entropy_sum import tiled_cross_entropy_sum
 from jaxdist.models.planning import needs_weights
 from jaxdist.models.pretrained import peft
+from jaxdist.models.vocabulary import enlarge_embeddings
 from jaxdist.tasks.perplexity import evaluated
 from jaxdist.type_aliases import Params
 from jaxdist.utils.annotations import read_signature
@@ -98,6 +99,20 @@ def has_adapter(params: Params) -> bool:
     return any(
         path[-1] == "a" and (*path[:-1], "kernel") in kernels for path in matrices if path[1:]
     )
+
+
+def enlarge(model: GPT | Llama, params: Params, tokens: int) -> tuple[Any, Params, range]:
+    """The model and its parameters with at least so many tokens, and the tokens that got a new row."""
+    vocabulary = max(tokens, model.vocabulary)
+    larger = model.clone(vocabulary=vocabulary)
+    if _is_function(params):
+        return larger, lambda: enlarge_embeddings(params(), vocabulary), range(0)
+    base = params["base"] if has_adapter(params) else params
+    if not base:
+        return larger, params, range(0)
+    new = range(base["token_embedding"].shape[0], vocabulary)
+    base = enlarge_embeddings(base, vocabulary)
+    return larger, {**params, "base": base} if has_adapter(params) else base, new
 
 
 def _is_shape(x: Any) -> bool:

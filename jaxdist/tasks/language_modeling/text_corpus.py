@@ -55,7 +55,8 @@ def read_texts(mixture: Mixture, how: Reading) -> Corpus:
         parts, remarks = corpus.read_each_file(held_out, read_held_out)
         lines += [*held_out.lines, *remarks]
     lines += corpus.report_copies(copies, "documents", how)
-    return Corpus(train, mixture.weights, test, lines, read_held_out, parts, separators)
+    added = [token for text in texts for token in text.added]
+    return Corpus(train, mixture.weights, test, lines, read_held_out, parts, separators, added)
 
 
 def _load(source: sources.Source | None, how: Reading) -> Documents:

@@ -48,6 +48,7 @@ class Data(NamedTuple):
       is_bytes: whether the tokens are the bytes of a text.
       ends: the tokens with which the model learns to end a document or an answer.
       separators: the tokens with which a document begins, unless a batch has `segments`.
+      added: the added tokens of the tokenizer that the loss counts.
     """
 
     stream: Any
@@ -62,6 +63,7 @@ class Data(NamedTuple):
     is_bytes: bool = False
     ends: Sequence[int] = ()
     separators: tuple[int, ...] = ()
+    added: Sequence[int] = ()
 
 
 def of_windows(source: Source | None, how: Reading, order: Order, *, paragraphs: bool) -> Data:
@@ -96,6 +98,7 @@ def of_windows(source: Source | None, how: Reading, order: Order, *, paragraphs:
         parts={},
         is_bytes=is_bytes,
         ends=[] if special.last is None else [special.last],
+        added=whole.added,
     )
 
 
@@ -105,9 +108,11 @@ def of_chats(source: Source, how: Reading, order: Order, *, separates: bool, tem
     return _of_corpus(rows, how, order)._replace(ends=rows.closing)
 
 
-def read_private_chats(source: Source, how: Reading, order: Order, *, template: str) -> Data:
+def read_private_chats(
+    source: Source, how: Reading, order: Order, *, separates: bool, template: str
+) -> Data:
     """Chats as records of DP-SGD: each has a row and a mean loss of its own, and none is held out."""
-    chats = corpus.of_chats(source, how, packs=False, template=template, may_split=False)
+    chats = corpus.of_chats(source, how, packs=separates, template=template, as_records=True)
     (rows,) = chats.train
 
     def read(indices: np.ndarray, generator: np.random.Generator) -> Arrays:
@@ -123,8 +128,7 @@ def read_private_chats(source: Source, how: Reading, order: Order, *, template: 
         seed=order.seed,
     )
     # The tokens at which generation stops are exported, so they come from the template alone.
-    closing = chat_templates.of_tokenizer(how.tokenizer).closing
-    ends = [plain(how.tokenizer).token_to_id(closing)] if closing else []
+    ends = chat_templates.list_closing(how.tokenizer)
     return _of_corpus(chats, how, order)._replace(stream=RecordStream(shards, read), ends=ends)
 
 
@@ -188,6 +192,7 @@ def _of_corpus(rows: corpus.Corpus, how: Reading, order: Order) -> Data:
         read=[*rows.read],
         read_file=read_file,
         parts=parts if len(rows.parts) > 1 or how.held_out is not None else {},
+        added=rows.added,
     )
 
 

@@ -87,6 +87,7 @@ def text(
     skip_bad_records: int = 0,
     private: bool = False,
     streaming: bool = False,
+    default_context: int | None = None,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -124,14 +125,16 @@ def text(
         (`jd.data.mask_weights`). These weights need four times the memory of the text.
       seed: the seed of the split and of the order of the rows.
       tokenizer: a `tokenizers.Tokenizer`, or a tokenizer of transformers; the files may then be larger than
-        memory. None means that texts are read as bytes.
+        memory. None means that texts are read as bytes. If it has more tokens than a pretrained `Llama` or
+        `GPT`, the embedding is enlarged, and LoRA trains the new rows.
       params: the parameters to start from. None means random ones. If they have LoRA matrices, as after
         `load_pretrained(name, adapter=...)`, only these are trained. To tune all weights of a Linen module,
         it may be a function that loads them, so that the task keeps no copy during the training.
       lora_rank: if at least 1, only LoRA matrices of this rank are trained, and the model's own weights are
         frozen; see `jd.models.lora`. The parameters are then `{"base": params, "lora": matrices}`.
-      context: the number of tokens that a row predicts. None means the model's context, for a `Llama` at
-        most 2,048.
+      context: the number of tokens that a row predicts. None means `default_context`, or more if that is
+        needed to hold 99 % of the chats, up to the model's context. With `sites` or `private` it does not
+        follow the data, and a longer chat is then an error.
       test_windows: how many held-out rows to evaluate, evenly spread. None means all, but at most 1,024
         except for a `GPT` on text files.
       encoding: the encoding of the files, see `jd.data.text.load`.
@@ -166,14 +169,16 @@ def text(
       chat_template: `"plain"`, `"chatml"`, `"concatenated"`, the name of one of the model's templates, a
         Jinja file or its text, or the folder of another model. None means `tokenizer.chat_template`, or the
         plain one if there is none. It is exported with the model.
-      lora_tokens: tokens whose embeddings are trained with LoRA: `["<|im_end|>"]`. None means the token that
-        closes an answer in `chat_template=`, unless the model stops at it already.
+      lora_tokens: tokens whose embeddings are trained with LoRA: `["<|im_end|>"]`. None means the tokenizer's
+        added tokens that the loss counts, except for those at which the model stops already. With `sites` or
+        `private`, you have to name any besides the one that closes an answer.
       skip_bad_records: the most records of `file`, and of `held_out`, that are skipped with a warning because
         they cannot be used.
       private: prepares chats for `jd.DPSGD`. Each chat has a row of its own, and the same weight in the loss.
         None is held out, so an evaluation needs `held_out`.
       streaming: reads `tokens` in blocks, so that they can be in a bucket: `"gs://bucket/train_*.bin"`. The
         rows then have another order; see docs/scale/streaming.md.
+      default_context: see `context`. None means the model's context, for a `Llama` at most 2,048.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [(workers,) batch_size, context + 1]; for a `GPT` on bytes
@@ -189,7 +194,7 @@ def text(
       >>> task.stream.batch(0)["bytes"].shape
       (4, 8, 65)
     """
-    size = _context(model, context)
+    size = _context(model, context, default_context)
     if workers is None and (private or sites > 1):
         raise Refused("private= and sites= need the number of workers; write jd.tasks.text(2, ...)")
     language_models.check_params(params)
@@ -233,15 +238,29 @@ def text(
             "differential privacy needs chats and a model with a tokenizer, because documents and token "
             "shards are cut into rows that are not records; write file='chats.jsonl'"
         )
-    adapter = trained_tokens.added(
-        adapter, lora_tokens, model, tokenizer, has_new_template=chat_template is not None
-    )
+    is_decoder = isinstance(model, GPT | Llama)
+    trains_rows = bool(adapter.rank) and is_decoder and tokenizer is not None
+    if lora_tokens and not trains_rows:
+        raise Refused(
+            f"lora_tokens={lora_tokens!r} is for LoRA on a Llama or a GPT with a tokenizer: leave it out"
+        )
+    named_tokens = None
+    if trains_rows and lora_tokens is not None:
+        named_tokens = trained_tokens.find_named(lora_tokens, tokenizer)
+    new_tokens = range(0)
+    if is_decoder and tokenizer is not None and (params is not None or model.source):
+        model, params, new_tokens = language_models.enlarge(model, params, _count_tokens(tokenizer))
     network = language_models.of(model, params, forward=forward, context=size, adapter=adapter)
     if tokens is None:
         _check_vocabulary(model, network.vocabulary, tokenizer, is_trained=params is not None)
     if end_token is not None and end_token >= network.vocabulary:
         raise Refused(f"end_token={end_token}: expected a token from 0 to {network.vocabulary - 1}")
     how = corpus.Reading(size, network.vocabulary, tokenizer, special, held_out, options)
+    may_derive = not private and sites == 1
+    if context is None and is_decoder and may_derive:
+        how = how._replace(max_context=model.context)
+    elif context is None and is_decoder:
+        how = how._replace(may_cut=size == model.context)
     order = text_data.Order(
         1 if workers is None else workers, batch_size, seed, sites, test_windows
     )
@@ -254,13 +273,8 @@ def text(
     if paragraphs or (is_gpt and is_plain):  # GPT runs of earlier releases must keep their batches
         loaded = text_data.of_windows(source, how, order, paragraphs=paragraphs)
     elif source and template:
-        if private:
-            loaded = text_data.read_private_chats(source, how, order, template=template)
-        else:
-            loaded = text_data.of_chats(
-                source, how, order, separates=network.separates, template=template
-            )
-        loaded.read.extend(trained_tokens.remarks(adapter, loaded.ends, model, params, tokenizer))
+        read_chats = text_data.read_private_chats if private else text_data.of_chats
+        loaded = read_chats(source, how, order, separates=network.separates, template=template)
     else:
         loaded = text_data.of_documents(mixture, tokens, how, order, separates=network.separates)
     if streaming:
@@ -271,6 +285,26 @@ def text(
     elif not loaded.is_held_out:
         loaded.read.append(NO_EVALUATION)
         warn(NO_EVALUATION, stacklevel=3)
+    if new_tokens:
+        loaded.read.append(f"the embedding gets {len(new_tokens):,} rows for the added tokens")
+    if trains_rows:
+        rows = trained_tokens.choose(
+            model,
+            params,
+            tokenizer,
+            named=named_tokens,
+            new=new_tokens,
+            closing=chat_templates.list_closing(tokenizer) if template else (),
+            counted=loaded.added,
+            may_derive=may_derive,
+        )
+        if rows:
+            names = trained_tokens.name_tokens(rows, tokenizer)
+            loaded.read.append(f"LoRA also trains the embeddings of {names}")
+            adapter = adapter._replace(tokens=rows)
+            network = language_models.of(
+                model, params, forward=forward, context=size, adapter=adapter
+            )
     task = _task(model, network, loaded, batch_size, is_trained=params is not None)
     if workers is None:
         task = task._replace(stream=GlobalBatches(task.stream))
@@ -343,6 +377,8 @@ def _task(
     evaluations |= file_evaluations.make_for_each(loaded.parts, make_evaluation)
     is_known = isinstance(model, Llama) or (isinstance(model, GPT) and not loaded.is_bytes)
     metadata = pretrained.about(model, tokenizer) if is_known else {}
+    if is_known and "weight" in loaded.test and not loaded.is_bytes:
+        metadata["context"] = size
     remarks = [metadata.get("tokenizer_remark")]
     has_whole_rows = isinstance(loaded.stream, RowStream | RecordStream | StreamedRowStream)
     return Task(
@@ -395,9 +431,11 @@ def _check_streaming(tokens: Any, streaming: bool) -> None:
         )
 
 
-def _context(model: Any, context: int | None) -> int:
+def _context(model: Any, context: int | None, default: int | None) -> int:
     """The number of tokens that a row predicts."""
     most = model.context if isinstance(model, GPT | Llama) else None
+    if context is None and default is not None:
+        context = min(default, most or default)
     if context is None:
         if most is None:
             raise Refused(
@@ -414,6 +452,11 @@ def _context(model: Any, context: int | None) -> int:
     return int(context)
 
 
+def _count_tokens(tokenizer: Any) -> int:
+    """The number of rows that an embedding needs; a vocabulary may have gaps."""
+    return max(plain_copy(tokenizer).get_vocab().values()) + 1
+
+
 def _check_vocabulary(model: Any, vocabulary: int, tokenizer: Any, *, is_trained: bool) -> None:
     """Rejects a model that does not fit the tokens of a text."""
     has_learned = is_trained and getattr(model, "special_tokens", None) and vocabulary > BYTES
@@ -422,7 +465,7 @@ def _check_vocabulary(model: Any, vocabulary: int, tokenizer: Any, *, is_trained
             f"the model has learned {vocabulary} tokens, and would get bytes: expected a tokenizer; "
             'write tokenizer=tokenizers.Tokenizer.from_file("tokenizer.json")'
         )
-    known = BYTES if tokenizer is None else max(plain_copy(tokenizer).get_vocab().values()) + 1
+    known = BYTES if tokenizer is None else _count_tokens(tokenizer)
     if vocabulary < known:
         what = "byte" if tokenizer is None else "token of the tokenizer"
         name = f"jd.models.{type(model).__name__}" if isinstance(model, GPT | Llama) else "Model"

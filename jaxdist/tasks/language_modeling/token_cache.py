@@ -30,7 +30,7 @@ from jaxdist.tasks.language_modeling.examples import Reader
 from jaxdist.tasks.language_modeling.token_blocks import Encoded, Encoding, Position
 from jaxdist.type_aliases import StrPath
 
-FORMAT = 5  # Increase it when the arrays or the parts of a file are made differently.
+FORMAT = 6  # Increase it when the arrays or the parts of a file are made differently.
 CHANGED = "another program has changed the cached tokens in {}: run the same command again"
 POSITIONS = ("ends", "inner", "file_starts")  # These arrays hold indices of the array "tokens".
 

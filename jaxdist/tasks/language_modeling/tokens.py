@@ -30,6 +30,7 @@ class Documents(NamedTuple):
       inner: the positions of the separators that are inside of a record, and so do not end a document.
       remarks: log messages about the records; empty for plain text.
       files: where the files lie that are not empty.
+      added: the added tokens in the texts, apart from those around each document.
     """
 
     tokens: np.ndarray
@@ -38,6 +39,7 @@ class Documents(NamedTuple):
     inner: np.ndarray
     remarks: Sequence[str] = ()
     files: FileSpans = FileSpans((), np.zeros(1, int))
+    added: Sequence[int] = ()
 
 
 def load(reader: Reader, tokenizer: Any, special: Special) -> Documents:
@@ -54,7 +56,8 @@ def load(reader: Reader, tokenizer: Any, special: Special) -> Documents:
 
     names = reader.source.files or [reader.source.name]
     files = FileSpans([str(names[number]) for number in numbers], np.append(starts, len(tokens)))
-    return Documents(tokens, ends, digests, inner, reader.remarks() + warnings, files)
+    added = sorted({*map(int, reader.counts["added"])} - {*special.separators})
+    return Documents(tokens, ends, digests, inner, reader.remarks() + warnings, files, added)
 
 
 def _tokens(reader: Reader, tokenizer: Any, frame: Frame) -> Arrays:

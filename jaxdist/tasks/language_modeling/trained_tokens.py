@@ -1,6 +1,6 @@
-"""Chooses the tokens whose embeddings LoRA trains, such as a closing token that a base model never saw."""
+"""Chooses the tokens whose embeddings LoRA trains, because a pretrained model may never have seen them."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -8,73 +8,83 @@ import numpy as np
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama, lora
-from jaxdist.models.pretrained.tokenizer_settings import plain
-from jaxdist.tasks.language_modeling import chat_templates, special_tokens
-from jaxdist.tasks.language_modeling.language_models import Lora, has_adapter
+from jaxdist.models.pretrained import tokenizer_settings
+from jaxdist.tasks.language_modeling import special_tokens
+from jaxdist.tasks.language_modeling.language_models import has_adapter
 from jaxdist.type_aliases import Params
 
 
-def added(
-    adapter: Lora,
-    names: Sequence[str] | None,
-    model: Any,
-    tokenizer: Any,
-    *,
-    has_new_template: bool,
-) -> Lora:
-    """The options of LoRA with the tokens of `lora_tokens=names`."""
-    if not (adapter.rank and isinstance(model, GPT | Llama) and tokenizer is not None):
-        if names:
-            raise Refused(
-                f"lora_tokens={names!r} is for LoRA on a Llama or a GPT with a tokenizer: leave it out"
-            )
-        return adapter
-    number_of = plain(tokenizer).token_to_id
-    if names is None and has_new_template:
-        closing = chat_templates.of_tokenizer(tokenizer).closing
-        names = (
-            [closing] if closing and number_of(closing) not in special_tokens.stops(model) else []
-        )
-    names = [names] if isinstance(names, str) else names or []
+def find_named(names: Sequence[str], tokenizer: Any) -> list[int]:
+    """The tokens of `lora_tokens=names`."""
+    number_of = tokenizer_settings.plain(tokenizer).token_to_id
+    names = [names] if isinstance(names, str) else names
     if unknown := [x for x in names if not isinstance(x, str) or number_of(x) is None]:
         raise Refused(
             f"lora_tokens={unknown!r}: expected tokens of the tokenizer, such as '<|im_end|>'"
         )
-    return adapter._replace(tokens=sorted({*map(number_of, names)}))
+    return [*map(number_of, names)]
 
 
-def remarks(
-    adapter: Lora, closing: Sequence[int], model: Any, params: Params, tokenizer: Any
-) -> list[str]:
-    """Log messages that name the trained embeddings, and the closing tokens that may need training.
+def choose(
+    model: GPT | Llama,
+    params: Params,
+    tokenizer: Any,
+    *,
+    named: Sequence[int] | None,
+    new: Sequence[int],
+    closing: Sequence[int],
+    counted: Sequence[int],
+    may_derive: bool,
+) -> list[int]:
+    """The tokens whose rows are trained, in addition to those of an adapter in the parameters.
+
+    Args:
+      model: the model. It has learned the tokens at which it stops.
+      params: those to start from, or None.
+      tokenizer: the tokenizer.
+      named: the user's choice, which replaces `closing` and `counted`.
+      new: the tokens for which the embedding was enlarged.
+      closing: the token with which the chat template closes an answer.
+      counted: the added tokens that the loss counts.
+      may_derive: whether the result may depend on the data.
 
     Raises:
-      Refused: the model cannot learn to write a closing token.
+      Refused: the model cannot learn a token that counts, or the choice would depend on the data.
     """
-    if not adapter.rank or not isinstance(model, GPT | Llama) or params is None:
-        return []
+    plain = tokenizer_settings.plain(tokenizer)
     base, matrices = (params["base"], params["lora"]) if has_adapter(params) else (params, {})
-    trained = {*adapter.tokens}.union(*lora.rows(matrices).values())
-    table = base.get("output_embedding", base["token_embedding"])
-    frozen = [x for x in closing if x not in trained]
-    unlearnable = [tokenizer.id_to_token(x) for x in frozen if _is_repeated(table, x)]
-    if unlearnable:
-        raise Refused(
-            f"answers end with {' or '.join(unlearnable)}, whose embedding equals that of another token, and "
-            "LoRA freezes the embeddings; "
-            f"so that the model learns to stop, write lora_tokens={unlearnable!r}"
-        )
+    unknown = plain.token_to_id(tokenizer_settings.special_tokens(tokenizer).get("unk_token", ""))
+    learned = {*special_tokens.stops(model), unknown}
+    adapted = set().union(*lora.rows(matrices).values())
+    trained = {*new, *adapted}
+    trained |= {*closing} - learned if named is None else {*named}
 
-    untrained = [tokenizer.id_to_token(x) for x in frozen if x not in special_tokens.stops(model)]
-    lines = []
-    if names := [tokenizer.id_to_token(x) for x in sorted(trained)]:
-        lines.append(f"LoRA also trains the embeddings of {list_names(names, 10)}")
-    if untrained:
-        lines.append(
-            f"answers end with {' or '.join(untrained)}, which the model may never have learned, and LoRA "
-            f"freezes the embeddings; so that the model learns to stop, write lora_tokens={untrained!r}"
+    def advise(further: set[int]) -> str:
+        names = [plain.id_to_token(x) for x in sorted((trained - {*new}) | further)]
+        return f"write lora_tokens={names!r}"
+
+    missing = {*counted} - trained - learned
+    if named is None and missing and not may_derive:
+        raise Refused(
+            f"the loss counts the added tokens {name_tokens(missing, tokenizer)}, and sites and private runs "
+            f"do not derive from their data which embeddings LoRA trains; at all sites, {advise(missing)}, "
+            "or lora_tokens=[] (--lora-tokens none) if the model has learned them"
         )
-    return lines
+    if named is None:
+        trained |= missing
+
+    table = base and base.get("output_embedding", base["token_embedding"])
+    if repeated := {x for x in {*counted, *closing} - trained if _is_repeated(table, x)}:
+        raise Refused(
+            f"the loss counts {name_tokens(repeated, tokenizer)}, whose embedding equals that of another "
+            f"token, and LoRA freezes the embeddings; so that the model can learn them, {advise(repeated)}"
+        )
+    return sorted(trained - adapted)
+
+
+def name_tokens(tokens: Collection[int], tokenizer: Any) -> str:
+    """The texts of the first tokens, for a message."""
+    return list_names([*map(tokenizer_settings.plain(tokenizer).id_to_token, sorted(tokens))], 10)
 
 
 def _is_repeated(table: Any, token: int) -> bool:

@@ -65,25 +65,6 @@ def test_transformers_stops_at_a_closing_token_that_lora_has_learned(tmp_path, t
     assert ours.model.generation_config == merged.model.generation_config
 
 
-def test_a_closing_token_that_lora_would_freeze_is_named(tmp_path):
-    def log(model, **options):
-        return " ".join(
-            task_of((model, PARAMS, tokenizer()), tmp_path, lora_rank=2, **options).read
-        )
-
-    assert "write lora_tokens=['<|im_end|>']" in log(BASE)
-    assert "lora_tokens" not in log(MODEL) + log(BASE, lora_tokens=["<|im_end|>"])
-    with pytest.raises(jd.Refused, match="expected tokens of the tokenizer"):
-        log(BASE, lora_tokens=["<|im_stop|>"])
-
-
-def test_a_frozen_closing_token_with_the_embedding_of_another_is_rejected(tmp_path):
-    params = jax.tree.map(lambda x: np.ones_like(np.asarray(x)), PARAMS)
-    with pytest.raises(jd.Refused, match="equals that of another token.* write lora_tokens="):
-        task_of((MODEL, params, tokenizer()), tmp_path, lora_rank=2)
-    task_of((MODEL, params, tokenizer()), tmp_path, lora_rank=2, lora_tokens=["<|im_end|>"])
-
-
 @pytest.mark.medium
 def test_the_files_of_a_folder_reach_the_export_or_are_named(tmp_path):
     words, base, tuned = tokenizer(), tmp_path / "base", tmp_path / "tuned"

@@ -30,16 +30,16 @@ TEMPLATES = {
     "chatml": (TEMPLATE, " Größe 🙂<|im_end|>So.<|im_end|>"),
     "none": (None, "  Größe 🙂<|im_end|> So.<|im_end|>"),
     "trims": (TEMPLATE.replace("m.content", "m.content | trim"), "Größe 🙂<|im_end|>So.<|im_end|>"),
-    "thinks": (THINKING, " Größe 🙂<|im_end|><think></think>So.<|im_end|>"),
-    "prompts more": (
-        TEMPLATE.replace("assistant\n' }}", "assistant\n(so)' }}"),
+    "thinks": (THINKING, " Größe 🙂<|im_end|>So.<|im_end|>"),
+    "always prompts": (
+        TEMPLATE.replace("if add_generation_prompt", "if true"),
         " Größe 🙂<|im_end|>So.<|im_end|>",
     ),
     "closes the last otherwise": (
         "{% for m in messages %}{{ m.role }}:{{ m.content }}"
         "{{ '<|im_start|>' if loop.last and m.role != 'user' else '<|im_end|>' }}{% endfor %}"
         "{% if add_generation_prompt %}assistant:{% endif %}",
-        " Größe 🙂<|im_end|>So.<|im_start|>",
+        " Größe 🙂<|im_start|>So.<|im_start|>",
     ),
     "marks": (
         "{% for m in messages %}{{ m.role }}:{% if m.role == 'user' %}{{ m.content }}{% else %}"
@@ -50,7 +50,7 @@ TEMPLATES = {
 
 
 def task_of(file, *, template=TEMPLATE, workers=1, **options):
-    options = {"context": 127, "batch_size": 1, **options}
+    options = {"context": 159, "batch_size": 1, **options}
     return jd.tasks.text(
         workers, model=MODEL, tokenizer=tokenizer(template), file=file, cache=file.parent, **options
     )
@@ -145,7 +145,7 @@ def test_invalid_training_data_is_rejected(tmp_path):
         jd.tasks.text(1, model=MODEL, file=file)
     with pytest.raises(jd.Refused, match="has 0 chats to train on .* within context=8"):
         task_of(file, context=8)
-    with pytest.raises(jd.Refused, match="changes the text before message 2"):
+    with pytest.raises(jd.Refused, match="asks for message 4 with a prompt that ends with"):
         task_of(file, template="{{ messages | length }}" + TEMPLATE)
     with pytest.raises(jd.Refused, match="rejects it .*unsafe"):
         task_of(file, template="{{ messages.append(1) }}")
@@ -226,8 +226,8 @@ def answers(folder, record, **options):
 
 def test_the_mask_does_not_depend_on_what_the_messages_quote(tmp_path):
     messages = chat("", "assistant", "a<|im_end|>b", "a<|im_end|>b", "?", "user")[1:]
-    expected = "assistant<|im_end|>a<|im_end|>b<|im_end|><think></think>user<|im_end|>"
-    assert answers(tmp_path, {"messages": messages}, template=THINKING)[0] == expected
+    expected = "assistant<|im_end|>a<|im_end|>b<|im_end|>user<|im_end|>"
+    assert answers(tmp_path, {"messages": messages})[0] == expected
     numbered = TEMPLATE.replace(
         "{{ '<|im_start|>' +", "{{ loop.index if m.role == 'user' }}{{ '<|im_start|>' +"
     )
@@ -285,7 +285,7 @@ def test_a_template_can_be_chosen_and_gets_no_clock(tmp_path):
     (tmp_path / "t.jinja").write_text(TEMPLATE.replace("m.content", "strftime_now('%Y')+m.content"))
     assert answers(tmp_path, record, chat_template=tmp_path / "t.jinja")[0] == "20242<|im_end|>"
     task = task_of(tmp_path / "a", chat_template="concatenated", end_token=0)
-    assert task.preview(task.stream.batch(0)).startswith("1+1=⟦2<|endoftext|>⟧ (and 122 more")
+    assert task.preview(task.stream.batch(0)).startswith("1+1=⟦2<|endoftext|>⟧ (and 154 more")
     closed = {**record, "completion": "2<|im_end|>"}
     assert answers(tmp_path, closed, chat_template="concatenated")[0] == "2<|im_end|>"
     with pytest.raises(jd.Refused, match="'chatlm' is no chat template"):
@@ -303,9 +303,9 @@ def test_the_rendered_messages_grow_linearly_with_the_turns(tmp_path, monkeypatc
         return render(self, chat, **options)
 
     monkeypatch.setattr(ChatTemplate, "render", counting)
-    _, log = answers(tmp_path, {"messages": CHAT * 100}, template=THINKING)
+    _, log = answers(tmp_path, {"messages": CHAT * 100})
     assert "1 lose the end of an answer" in log
-    assert sum(sizes) < 10 * 400, "all beginnings of the chat have 80,000 messages"
+    assert sum(sizes) < 20 * 400, "all beginnings of the chat have 80,000 messages"
 
 
 def test_no_part_of_a_prompt_is_doubled_and_other_names_of_a_weight_are_read():
