@@ -28,6 +28,7 @@ HEADINGS = {
         "docs/training/fine_tuning": "",
         "docs/training/language_models": "",
         "docs/training/text_data": "",
+        "docs/training/preferences": "",
         "docs/training/configs_and_sweeps": "",
         "docs/training/comparing": "Comparing runs",
         "docs/training/tasks": "",

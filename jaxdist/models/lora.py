@@ -26,6 +26,8 @@ SCALE = 2.0
 WITH_ALPHA = "b_alpha_"
 # A trained row of an embedding has its token in its name, for the same reason.
 ROW, EMBEDDINGS = "row_", ("token_embedding", "output_embedding")
+# Under this key DPO keeps the parameters that it trains, as they were at the start.
+REFERENCE = "dpo_reference"
 
 
 class Factors(NamedTuple):

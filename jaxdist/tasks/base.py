@@ -203,6 +203,8 @@ class Task[ModelT = Any](NamedTuple):
       max_loss_growth: a run has diverged if its loss ends above this many times the size of its first losses,
         which counts as at least 1. Write `math.inf` for a loss that is meant to grow.
       evaluate_file: `evaluate_file(path)` -> the evaluation with which `jaxdist eval --file` measures a file.
+      convert_start: `convert_start(params)` -> the parameters with which a run starts, from those that
+        `--init-from` has read. Both are nested dicts. DPO makes them its reference.
 
     Example:
       A linear regression, with the loss as its metric.
@@ -253,6 +255,7 @@ class Task[ModelT = Any](NamedTuple):
     not_shareable: str = ""
     max_loss_growth: float = 1000.0
     evaluate_file: Callable[[Path], Evaluation] | None = None
+    convert_start: Callable[[Params], Params] | None = None
 
     @property
     def untrained(self) -> Untrained:

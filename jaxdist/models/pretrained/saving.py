@@ -227,7 +227,7 @@ def _stored_form(
     """The config and the tensors of a model, with LoRA merged in."""
     base, matrices = (params["base"], params["lora"]) if "lora" in params else (params, {})
     if family in (gpt2, llama):
-        flat: dict[Any, Any] = flatten_dict(base)
+        flat: dict[Any, Any] = flatten_dict({x: base[x] for x in base if x != lora.REFERENCE})
         return family.config_of(model, {}), layer_tensors.tensors_of(family, flat, matrices, dtype)
     wide = jax.tree.map(lambda x: np.asarray(x, np.float32), {"base": base, "lora": matrices})
     flat = flatten_dict(lora.merge(wide))

@@ -11,7 +11,7 @@ class Text:
     """The options with which `jd.tasks.text` reads its data.
 
     Attributes:
-      file: texts or chats, as plain text, JSON, Parquet or a folder (default: the Python language reference)
+      file: texts, chats or preferences, as text, JSON, Parquet or a folder (default: the Python reference)
       column: the field of the records with the text or the messages, or those of a question and its answer
       encoding: of --file (default: UTF-8)
       skip_bad_records: the most records that are skipped because they cannot be used
@@ -22,6 +22,8 @@ class Text:
       held_out: the files to evaluate on, each with a figure of its own (default: a part of the training data)
       test_windows: the held-out rows to evaluate
       streaming: read --tokens in blocks and in another order, so that they can be in a bucket
+      dpo: train on the chosen and the rejected answers, also if the records could serve as chats
+      beta: of DPO, which it implies; less lets the model move further from its start (default: 0.1)
     """
 
     file: tuple[str, ...] = ()
@@ -35,6 +37,8 @@ class Text:
     held_out: tuple[str, ...] = ()
     test_windows: int = 32
     streaming: bool = False
+    dpo: bool = False
+    beta: float | None = None
 
     def __post_init__(self) -> None:
         patterns = self.tokens or self.file
@@ -62,4 +66,6 @@ class Text:
             "held_out": list(self.held_out) or None,
             "test_windows": self.test_windows,
             "streaming": self.streaming,
+            "dpo": self.dpo,
+            "beta": self.beta,
         }

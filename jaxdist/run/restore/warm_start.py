@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple
 
 import jax
 import numpy as np
+from flax.traverse_util import flatten_dict, unflatten_dict
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.adapter.filling import make_key, match_arrays
@@ -267,6 +268,8 @@ def _init_from_arrays(
 ) -> State:
     """Fills the new run's model, which has its own settings and frozen parts, with the other run's arrays."""
     new = model_shapes(config.experiment)
+    if convert := config.experiment.task.convert_start:
+        stored = flatten_dict(convert(unflatten_dict(stored)))
     try:
         arrays = match_arrays(
             new, _match_random_streams(new, stored, streams), ties=ties, model_name=str(config.path)

@@ -10,12 +10,14 @@ from typing import NamedTuple
 import numpy as np
 
 from jaxdist.data.readers.records import Record
+from jaxdist.errors import Refused
 from jaxdist.storage.array_cache import Arrays
 from jaxdist.tasks.language_modeling import chat_omissions, chat_turns, document_encoding
 from jaxdist.tasks.language_modeling.chat_records import Chat
 from jaxdist.tasks.language_modeling.chat_rendering import ChatTemplate
 from jaxdist.tasks.language_modeling.chat_turns import Passage
 from jaxdist.tasks.language_modeling.examples import Reader, check_characters
+from jaxdist.tasks.language_modeling.preferences import Pair
 
 # The flags of a token: it counts for the loss; it begins a passage or the padding.
 COUNTS, BEGINS = 1, 2
@@ -39,7 +41,9 @@ class _Tokenized(NamedTuple):
 
 
 class ChatEncoder:
-    """An `Encoder` of chats. It adds the topics "omitted", "closing" and "added" to the counts of its reader.
+    """An `Encoder` of chats, or of pairs, each of which is a chat of two passages.
+
+    It adds the topics "omitted", "closing" and "added" to the counts of its reader.
 
     Args:
       source: the JSON text of the tokenizer.
@@ -71,13 +75,20 @@ class ChatEncoder:
         if self._default.closing:
             reader.counts["closing"][self._default.closing] = 1
         position = 0
-        rendered = reader.chats(records, partial(self._render, reader.counts))
+        if reader.options.dpo:
+            rendered = reader.pairs(records, partial(self._render_pair, reader.counts))
+        else:
+            rendered = reader.chats(records, partial(self._render, reader.counts))
         for batch in document_encoding.make_batches(rendered, _count_characters):
             tokenized = self._tokenize([*itertools.chain(*batch)])
             for passages in batch:
                 parts = [*itertools.islice(tokenized, len(passages))]
                 is_cut = any(part.is_cut for part in parts)
                 parts = [part for part in parts if (part.flags & COUNTS).any()]
+                if reader.options.dpo and (
+                    len(parts) < 2 or np.array_equal(parts[0].ids, parts[1].ids)
+                ):
+                    parts = []
                 if not parts:
                     reader.counts["totals"]["dropped" if is_cut else "unanswered"] += 1
                     continue
@@ -95,6 +106,20 @@ class ChatEncoder:
                     "is_cut": np.array([is_cut]),
                 }
                 position += len(ids)
+
+    def _render_pair(self, counts: Mapping[str, Counter[str]], pair: Pair) -> list[Passage]:
+        if not pair.has_roles and not self._default.is_concatenation:
+            raise Refused(
+                'it has two texts and no "prompt", so a chat template cannot tell the question from the '
+                "answers; add the prompt, or write chat_template='concatenated' to learn them as they are"
+            )
+        chosen, rejected = (self._render(counts, chat) for chat in (pair.chosen, pair.rejected))
+        if len(chosen) > 1 or len(rejected) > 1:
+            raise Refused(
+                "its chats differ in several answers, to which the chat template gives different prompts; "
+                "end both after the first answer that differs"
+            )
+        return chosen + rejected
 
     def _render(self, counts: Mapping[str, Counter[str]], chat: Chat) -> list[Passage]:
         template = self._for_tools if "tools" in chat.variables else self._default

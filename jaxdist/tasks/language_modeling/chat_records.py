@@ -20,6 +20,7 @@ SHAREGPT |= dict.fromkeys(("gpt", "chatgpt", "bing", "bard", "model"), "assistan
 REASONING = "reasoning_content", "reasoning", "thinking"
 # The fields that any record of a chat may have in addition to its messages.
 FIELDS = "system", "history", "tools", "documents", "chat_template_kwargs"
+JSON_CHAT = re.compile(r'\s*\[\s*\{\s*"(role|content|from)"')
 NO_CHARACTER = re.compile("[\ud800-\udfff\ufdd0\ufdd1]")
 
 
@@ -38,7 +39,7 @@ def chat_of(record: Mapping[str, Any], columns: Sequence[str]) -> Chat:
     """
     if columns[2:]:  # This field becomes a message of its own below.
         columns = [name for name in columns if name != "system"]
-    given = _exchange(record, columns) if columns[1:] else _objects(record, columns[0])
+    given = _exchange(record, columns) if columns[1:] else list_objects(record, columns[0])
     messages = [_message(x, number) for number, x in enumerate([*_history(record), *given], 1)]
     if not any(message["role"] == "assistant" for message in messages):
         raise Refused("no message is the assistant's, so there is nothing to learn from; remove it")
@@ -48,13 +49,18 @@ def chat_of(record: Mapping[str, Any], columns: Sequence[str]) -> Chat:
     variables = _object(record.get("chat_template_kwargs") or {}, '"chat_template_kwargs"')
     lists = {name: x for name in ("tools", "documents") if (x := _list(record, name))}
     if "tools" in lists:
-        lists["tools"] = [_tool(x) for x in _objects(lists, "tools")]
+        lists["tools"] = [_tool(x) for x in list_objects(lists, "tools")]
     return Chat(messages, variables | lists)
 
 
 def is_list(value: Any) -> bool:
     """Whether a value is a list; those of pandas are arrays."""
     return isinstance(value, list | tuple | np.ndarray)
+
+
+def holds_messages(value: Any) -> bool:
+    """Whether a value is a list, or the JSON text of a list of messages."""
+    return is_list(value) or (isinstance(value, str) and bool(JSON_CHAT.match(value)))
 
 
 def count_common(first: Sequence[Any], second: Sequence[Any]) -> int:
@@ -72,11 +78,11 @@ def _exchange(record: Mapping[str, Any], columns: Sequence[str]) -> list[Message
         if not (is_list(value) or isinstance(value, str) or is_message):
             raise Refused(f'its "{name}" is {value!r:.40}; expected a text or a list of messages')
     if any(is_list(record[name]) for name in asked):
-        prompt = [{**x, "weight": 0} for name in asked for x in _objects(record, name)]
+        prompt = [{**x, "weight": 0} for name in asked for x in list_objects(record, name)]
     else:
         prompt = [{"role": "user", "content": "\n\n".join(record[x] for x in asked if record[x])}]
     if not isinstance(record[answer], str):
-        messages = _objects(record, answer)
+        messages = list_objects(record, answer)
         # Preference data often repeat the prompt at the start of the answer.
         first = [x.get("content") for x in messages[: len(prompt)]]
         is_repeated = messages[len(prompt) :] and first == [x.get("content", "") for x in prompt]
@@ -111,7 +117,7 @@ def _message(given: Message, number: int) -> Message:
             message.setdefault("weight", int(message.pop(name)))
     if "function_call" in message and "tool_calls" not in message:
         message["tool_calls"] = message.pop("function_call")
-    if calls := [*map(_call, _objects(message, "tool_calls"))]:
+    if calls := [*map(_call, list_objects(message, "tool_calls"))]:
         message["tool_calls"] = calls
     else:  # some templates take any message with this key for a call
         message.pop("tool_calls", None)
@@ -158,7 +164,8 @@ def _text(content: Any, number: int) -> str:
     return text
 
 
-def _objects(record: Mapping[str, Any], name: str) -> list[Message]:
+def list_objects(record: Mapping[str, Any], name: str) -> list[Message]:
+    """The objects in a field of a record, which may have one, a list, or the JSON text of these."""
     return [_object(x, f'an element of "{name}"') for x in _list(record, name)]
 
 

@@ -71,6 +71,11 @@ class ChatTemplate:
         return max((token for token in self._added if rest.startswith(token)), key=len, default="")
 
     @cached_property
+    def is_concatenation(self) -> bool:
+        """Whether an answer follows its question directly."""
+        return "?Ahoy" in self._attempt({"role": "assistant", "content": "Ahoy"})
+
+    @cached_property
     def _call_form(self) -> tuple[bool, Message]:
         """The first arguments of `_in_form` with which the template writes a call, and not Python's repr."""
         function = {"name": "weather", "arguments": {"city": "Oslo"}}

@@ -86,15 +86,17 @@ def load(
       holds_out: whether one chat in ten goes into `test`. Its copies go with it.
       trained: if given, all chats go into `test`, except for the copies of these.
       max_context: if given, the context grows up to this length, until it holds nearly all chats.
-      as_records: whether each row has the passages of exactly one chat.
+      as_records: whether each row has the passages of exactly one chat. A pair always has two rows.
 
     Raises:
       Refused: a record is not a chat, or the template rejects it.
     """
+    is_dpo = reader.options.dpo
     chats, folder = _tokenize(reader, tokenizer, max_context or context)
     if max_context:
         sizes = np.diff(chats["ends"], prepend=0)
-        context = min(max_context, max(context, _derive_context(sizes)))
+        # Pairs are not packed, so they would fill a longer row with padding.
+        context = min(max_context, max(0 if is_dpo else context, _derive_context(sizes)))
         if sizes.max(initial=0) > context + 1:
             reader = Reader(reader.source, reader.options)
             chats, folder = _tokenize(reader, tokenizer, context)
@@ -109,7 +111,14 @@ def load(
 
     layout = array_cache.load_or_create(
         folder / token_cache.make_key(folder.name, context, packs, as_records, digest_of([sides])),
-        partial(_arrange, chats, sides, context + 1, packs=packs, as_records=as_records),
+        partial(
+            _arrange,
+            chats,
+            sides,
+            (1 + is_dpo) * (context + 1),
+            packs=packs,
+            as_records=as_records or is_dpo,
+        ),
     )
     totals = reader.counts["totals"] + Counter(json.loads(layout["totals"].tobytes()))
 
@@ -122,8 +131,8 @@ def load(
             "chat of these files is held out"
         )
     return Chats(
-        train=_rows(chats, layout, "train", context + 1),
-        test=_rows(chats, layout, "test", context + 1),
+        train=_rows(chats, layout, "train", context + 1, are_pairs=is_dpo),
+        test=_rows(chats, layout, "test", context + 1, are_pairs=is_dpo),
         context=context,
         digests=layout["train_digests"],
         totals=totals,
@@ -144,7 +153,7 @@ def _tokenize(reader: Reader, tokenizer: Any, context: int) -> token_cache.Cache
     )
     special = tokenizer.special_tokens_map
     encoding = Encoding(
-        name="chats",
+        name="pairs" if reader.options.dpo else "chats",
         about=(plain.to_str(), tokenizer.chat_template, special, context),
         dtypes={"tokens": token_cache.dtype_of(plain), **chat_encoding.DTYPES},
         make_encoder=partial(ChatEncoder, tokenizer.to_str(), templates, special, context + 1),
@@ -218,7 +227,7 @@ def _arrange(
     return layout | {"totals": token_cache.as_array(totals)}
 
 
-def _rows(chats: Arrays, layout: Arrays, name: str, length: int) -> Rows:
+def _rows(chats: Arrays, layout: Arrays, name: str, length: int, *, are_pairs: bool) -> Rows:
     members, bounds, counted, digests = (
         layout[f"{name}_{x}"] for x in ("members", "bounds", "counted", "digests")
     )
@@ -226,13 +235,23 @@ def _rows(chats: Arrays, layout: Arrays, name: str, length: int) -> Rows:
     def read(indices: np.ndarray) -> Arrays:
         counts = bounds[indices + 1] - bounds[indices]
         numbers = members[_join_ranges(bounds[indices], counts)]
+        if not are_pairs:
+            return fill(numbers, counts)
+        sides = fill(numbers, np.ones_like(numbers))
+        return {
+            "tokens": sides["tokens"].reshape(-1, 2, length),
+            "counts": sides["weight"].reshape(-1, 2, length - 1),
+        }
+
+    def fill(numbers: np.ndarray, counts: np.ndarray) -> Arrays:
+        """Rows with so many of these passages each."""
         starts = np.where(numbers > 0, chats["ends"][numbers - 1], 0)
         sizes = chats["ends"][numbers] - starts
         positions = _join_ranges(starts, sizes)
         filled = np.diff(np.cumsum(sizes)[np.cumsum(counts) - 1], prepend=0)[:, None]
 
         is_filled = np.arange(length) < filled
-        ids = np.zeros((len(indices), length), np.int32)
+        ids = np.zeros((len(counts), length), np.int32)
         ids[is_filled] = chats["tokens"][positions]
         flags = np.where(np.arange(length) == filled, BEGINS, 0).astype(np.uint8)
         flags[is_filled] = chats["flags"][positions]

@@ -193,16 +193,18 @@ def of_chats(
         loaded, _ = load_held_out(given, is_compared=is_compared)
         return HeldOut(loaded.test if is_compared else loaded.train)
 
+    unit = _name_unit(how)
     holds_out = not as_records and how.held_out is None
     mine = load(source, holds_out=holds_out, max_context=how.max_context, as_records=as_records)
     too_long = mine.totals["cut"] + mine.totals["dropped"]
     if too_long and not how.may_cut:
         raise Refused(
-            f"{too_long:,} chats of {source.name} would lose their ends in the default context of "
+            f"{too_long:,} {unit} of {source.name} would lose their ends in the default context of "
             f"{how.context:,} tokens, and sites and private runs do not derive the context from their data; "
-            "choose one that holds your chats, the same at all sites, and write context=N (--context N)"
+            "choose one that holds yours, the same at all sites, and write context=N (--context N)"
         )
-    if as_records and not packs and mine.totals["passages"] > mine.totals["train"]:
+    has_joined_passages = unit == "chats" and mine.totals["passages"] > mine.totals["train"]
+    if as_records and has_joined_passages and not packs:
         raise Refused(
             "the chat template gives the answers of a chat different prompts, which the model cannot keep "
             "apart in one row, because it takes neither mask nor segments; end each chat after one answer"
@@ -220,13 +222,13 @@ def of_chats(
     train, test = mine.totals["train"], held.totals["test"]
     has_copies = held.totals["copies"] if held is not mine else train > 1
     if not train or not (test or has_copies):
-        fix = "give more chats, or write a larger context"
+        fix = f"give more {unit}, or write a larger context"
         if mine.totals["marked_bad"]:
             fix = f"{mine.totals['marked_bad']:,} answers are marked as bad, so {fix}"
         if mine.totals["emptied"]:
             fix = f"choose a chat_template that does not leave out the {list_names([*mine.omitted], 5)}"
         raise Refused(
-            f"{source.name} has {train} chats to train on and {test} to evaluate with an answer within "
+            f"{source.name} has {train} {unit} to train on and {test} to evaluate with an answer within "
             f"context={how.context} tokens: expected one or more of each; {fix}"
         )
     if not mine.closing:
@@ -238,22 +240,27 @@ def of_chats(
         warn(message)
 
     assert mine.train.counted is not None
+    rows = mine.train.size * (2 if how.options.dpo else 1)
     lines = [
-        f"{source.name}: {train:,} chats in {mine.train.size:,} rows of {how.context:,} tokens, and "
-        f"{test:,} held-out chats",
+        f"{source.name}: {train:,} {unit} in {rows:,} rows of {how.context:,} tokens, and "
+        f"{test:,} held-out {unit}",
         f"the loss counts the assistant's {int(mine.train.counted.sum()):,} tokens, with {template}",
         *remarks,
-        *report_copies(held.totals["copies"], "chats", how),
+        *report_copies(held.totals["copies"], unit, how),
         *mine.remarks,
         *file_remarks,
     ]
     if is_derived:
-        lines.append(f"context={how.context} follows from the lengths of the chats")
+        lines.append(f"context={how.context} follows from the lengths of the {unit}")
     if "strftime_now" in str(how.tokenizer.chat_template):
         lines.append(f"the chat template gets the date {chat_rendering.DATE:%Y-%m-%d} on every day")
     return Corpus(
         [mine.train], [1.0], [held.test], lines, read_held_out, parts, (), mine.added, mine.closing
     )
+
+
+def _name_unit(how: Reading) -> str:
+    return "pairs" if how.options.dpo else "chats"
 
 
 def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
@@ -262,8 +269,8 @@ def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
     lines = [*loaded.warnings]
     if totals["cut"] or totals["dropped"]:
         lines.append(
-            f"context={how.context} is too short for some chats: {totals['cut']:,} lose the end of an "
-            f"answer, and {totals['dropped']:,} without any answer in it are left out"
+            f"context={how.context} is too short for some {_name_unit(how)}: {totals['cut']:,} lose the end "
+            f"of an answer, and {totals['dropped']:,} without any answer in it are left out"
         )
     if omitted := [f"{count:,} {kind}" for kind, count in loaded.omitted.items()]:
         lines.append(f"the chat template leaves out {list_names(omitted, 20)}")
@@ -272,6 +279,10 @@ def _chat_remarks(loaded: chats.Chats, how: Reading) -> list[str]:
         "unanswered": "chats are left out, because none of their answers counts",
         "blank": 'answers are empty in the data, and are learned so unless they get "weight": 0',
     }
+    if how.options.dpo:
+        meanings["unanswered"] = (
+            "pairs are left out, because their answers are equal or do not count"
+        )
     return lines + [f"{totals[name]:,} {what}" for name, what in meanings.items() if totals[name]]
 
 

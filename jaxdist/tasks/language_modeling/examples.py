@@ -1,11 +1,11 @@
-"""Makes a document or a chat from the fields of each record, and counts the fields that are not used."""
+"""Makes a document, a chat or a pair from the fields of each record, and counts those that are not used."""
 
 import re
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.records import PLAIN, Record
@@ -30,6 +30,7 @@ class Options(NamedTuple):
     encoding: str | None = None
     cache: StrPath | None = None
     skip_bad_records: int = 0
+    dpo: bool = False
 
     @property
     def columns(self) -> Columns:
@@ -81,19 +82,26 @@ class Reader:
         check_no_shards(self.source.files)
         return sources.read(self.source, encoding=self.options.encoding, keeps_bytes=keeps_bytes)
 
-    def holds_chats(self, *, prefers_text: bool) -> bool:
-        """Whether the first usable record is a chat; `prefers_text` decides if it is a document too."""
+    def find_kind(self, *, prefers_text: bool) -> Literal["documents", "chats", "pairs"]:
+        """What the first usable record is; `prefers_text` decides if it is both a chat and a document.
+
+        A record is a pair only if it is nothing else.
+        """
         known = (TEXT if prefers_text else MESSAGES, TEXT, *CHATS)
         bad_records = BadRecords(self.options.skip_bad_records)
         for record in self.read_records():
             if record.format == PLAIN:
-                return False
+                return "documents"
             try:
-                return self._is_chat(record, self._columns(record, known))
+                is_chat = self._is_chat(record, self._columns(record, known))
             except Refused as error:
+                if preferences.find_answers(record.value) and not self.options.columns:
+                    return "pairs"
                 bad_records.add(record.place, f"{error} (read as {record.format})")
+            else:
+                return "chats" if is_chat else "documents"
         bad_records.check()
-        return False
+        return "documents"
 
     def documents(
         self, records: Iterable[Record], *, keeps_bytes: bool = False
@@ -150,6 +158,22 @@ class Reader:
 
         return self._convert_records(records, make_chat)
 
+    def pairs[Example](
+        self, records: Iterable[Record], convert: Callable[[preferences.Pair], Example]
+    ) -> Iterator[Example]:
+        """The result of `convert(pair)` for each record of preference data."""
+
+        def make_pair(record: Record) -> Example:
+            if record.problem:
+                raise Refused(record.problem)
+            fields = record.value if isinstance(record.value, Mapping) else {}
+            pair = preferences.read_pair(fields, self.options.columns)
+            example = convert(pair)
+            self._count(record, pair.columns, chat_records.FIELDS)
+            return example
+
+        return self._convert_records(records, make_pair)
+
     def list_warnings(self) -> list[str]:
         """Warnings about the records that have been read."""
         messages = []
@@ -175,6 +199,8 @@ class Reader:
         lines = [f"{count:,} records {kind}" for kind, count in self.counts["kinds"].items()]
         if unused := [f"{name:.40} ({count:,})" for name, count in self.counts["unused"].items()]:
             lines.append(f"these fields of the records are not used: {list_names(unused, 20)}")
+        if all(repr(name) in self.counts["unused"] for name in ("chosen", "rejected")):
+            lines.append("to train on the chosen and the rejected answers, write dpo=True (--dpo)")
         return lines
 
     def _convert_records[Example](
@@ -219,11 +245,7 @@ class Reader:
         )
 
     def _is_chat(self, record: Record, columns: Columns) -> bool:
-        value = record.value[columns[0]]
-        is_json = isinstance(value, str) and bool(
-            re.match(r'\s*\[\s*\{\s*"(role|content|from)"', value)
-        )
-        is_list = columns != TEXT and (is_json or chat_records.is_list(value))
+        is_list = columns != TEXT and chat_records.holds_messages(record.value[columns[0]])
         return is_list or len(columns) > 1 or columns in CHATS
 
     def _count(self, record: Record, columns: Columns, others: Columns) -> None:

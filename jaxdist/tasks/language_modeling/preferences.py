@@ -1,12 +1,21 @@
-"""Recognizes preference data, and the answers that a data set marks as bad."""
+"""Reads preference data, and recognizes the answers that a data set marks as bad."""
 
+import re
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from jaxdist.errors import Refused
-from jaxdist.tasks.language_modeling.chat_records import Chat, is_list
+from jaxdist.tasks.language_modeling.chat_records import (
+    Chat,
+    Message,
+    chat_of,
+    count_common,
+    holds_messages,
+    is_list,
+    list_objects,
+)
 
 # The field of the better answer, and that of the worse one.
 PAIRS = {
@@ -14,27 +23,127 @@ PAIRS = {
     "chosen_response": "rejected_response",
     "preferred_output": "non_preferred_output",
 }
-PROMPTS = "prompt", "question", "instruction", "input", "messages", "conversations"
+PROMPT_FIELDS = (
+    ("prompt",),
+    ("question",),
+    ("instruction", "input"),
+    ("input",),
+    ("messages",),
+    ("conversations",),
+)
+ANSWERING = "assistant", "gpt"
+# A turn of a chat that is one text, as in Anthropic's HH-RLHF.
+TRANSCRIPT = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant):")
 # An answer is bad if one of these fields is false or 0.
 RECORD_MARKS = "kto_tag", "weight"
 MESSAGE_MARKS = "label", "train", "training", "loss"
 
 
-def reject_pair(record: Mapping[str, Any]) -> None:
-    """Rejects a record with a better and a worse answer, and says how to learn the better one."""
-    for better, worse in PAIRS.items():
-        if record.get(better) is None or record.get(worse) is None:
-            continue
-        prompts = [name for name in PROMPTS if isinstance(record.get(name), str | list)]
-        is_whole_chat = is_list(record[better]) and len(record[better]) > 1
-        column = better if is_whole_chat or not prompts else [*prompts, better]
-        fix = f"write column={column!r}"
-        if isinstance(record.get("input"), Mapping):
-            fix = 'save them as "prompt" and "completion"'
+class Pair(NamedTuple):
+    """Two chats that differ in their last answers, which alone count.
+
+    Attributes:
+      chosen: the better one.
+      rejected: the worse one.
+      columns: the fields that were read.
+      has_roles: False if the prompt is only the common beginning of two texts.
+    """
+
+    chosen: Chat
+    rejected: Chat
+    columns: tuple[str, ...]
+    has_roles: bool = True
+
+
+def find_answers(record: Any) -> tuple[str, ...]:
+    """The fields of the better and the worse answer; empty if the record lacks one."""
+    fields = record if isinstance(record, Mapping) else {}
+    return next((x for x in PAIRS.items() if all(fields.get(name) is not None for name in x)), ())
+
+
+def read_pair(record: Mapping[str, Any], named: Sequence[str]) -> Pair:
+    """The pair of a record. The last two of the `named` fields, if any, have the answers.
+
+    >>> pair = read_pair({"prompt": "2+2?", "chosen": "4", "rejected": "5"}, ())
+    >>> [message["content"] for message in pair.rejected.messages]
+    ['2+2?', '5']
+    """
+    answers = tuple(named[-2:]) or find_answers(record)
+    if len(answers) < 2 or any(record.get(name) is None for name in answers):
         raise Refused(
-            f'it is preference data for DPO or a reward model, with "{better}" and "{worse}", and this task '
-            f"only learns to continue texts; to learn the better answers alone, {fix}"
+            'it is no pair for DPO, such as {"prompt": "2+2?", "chosen": "4", "rejected": "5"}; for fields '
+            "of other names, write column=['PROMPT', 'BETTER', 'WORSE']"
         )
+    candidates = [named[:-2]] if named else PROMPT_FIELDS
+    prompts = next((x for x in candidates if x and record.get(x[0]) is not None), ())
+    if named[:-2] and not prompts:
+        raise Refused(f'it has no "{named[0]}"; fill it in, or remove the record')
+
+    fields = {**record}
+    if isinstance(fields.get("input"), Mapping):  # OpenAI keeps the messages and the tools there.
+        fields |= {**fields["input"], "input": fields["input"].get("messages")}
+    fields |= {
+        x: list_objects(fields, x) for x in (*prompts, *answers) if holds_messages(fields.get(x))
+    }
+    if prompts and _has_own_prompt(fields[answers[0]], fields[prompts[0]]):
+        prompts = ()
+    elif prompts and is_list(fields[prompts[0]]) and _ends_with_answer(fields[prompts[0]]):
+        fields[prompts[0]] = fields[prompts[0]][:-1]  # The file also serves supervised training.
+
+    texts = [fields[name] for name in answers]
+    has_roles = True
+    if not prompts and all(isinstance(text, str) for text in texts):
+        has_roles = all(TRANSCRIPT.match(text) for text in texts)
+        messages = map(_parse_transcript, texts) if has_roles else _split_texts(texts)
+        fields |= zip(answers, messages, strict=True)
+
+    chosen, rejected = (chat_of(fields, [*prompts, name]) for name in answers)
+    common = count_common(chosen.messages, rejected.messages)
+    for message in chosen.messages[:common] + rejected.messages[:common]:
+        message["weight"] = 0
+    return Pair(chosen, rejected, (*prompts, *answers), has_roles)
+
+
+def _has_own_prompt(answer: Any, prompt: Any) -> bool:
+    """Whether an answer is a whole chat, and does not continue the messages of the prompt."""
+    if not is_list(answer) or not len(answer) or _ends_with_answer(answer[:1]):
+        return False
+    return not is_list(prompt) or count_common(answer, prompt) > 0
+
+
+def _ends_with_answer(messages: Sequence[Message]) -> bool:
+    return bool(messages) and (messages[-1].get("role") or messages[-1].get("from")) in ANSWERING
+
+
+def _parse_transcript(text: str) -> list[Message]:
+    _, *parts = TRANSCRIPT.split(text)
+    turns = zip(parts[::2], parts[1::2], strict=True)
+    return [{"from": speaker, "value": content.strip()} for speaker, content in turns]
+
+
+def _split_texts(texts: Sequence[str]) -> list[list[Message]]:
+    """Takes the common beginning of two texts for their prompt, up to its last white space."""
+    common = texts[0][: count_common(*texts)]
+    prompt = common[: max(0, *map(common.rfind, " \n"))]
+    question = {"role": "user", "content": prompt}
+    return [[question, {"role": "assistant", "content": text[len(prompt) :]}] for text in texts]
+
+
+def reject_pair(record: Mapping[str, Any]) -> None:
+    """Rejects a record with a better and a worse answer, and says how to learn from it."""
+    if not (answers := find_answers(record)):
+        return
+    better, worse = answers
+    prompts = [x for names in PROMPT_FIELDS for x in names if isinstance(record.get(x), str | list)]
+    is_whole_chat = is_list(record[better]) and len(record[better]) > 1
+    column = better if is_whole_chat or not prompts else [*dict.fromkeys(prompts), better]
+    fix = f"write column={column!r}"
+    if isinstance(record.get("input"), Mapping):
+        fix = 'save them as "prompt" and "completion"'
+    raise Refused(
+        f'it is preference data, with "{better}" and "{worse}"; DPO needs a tokenizer, only such records, '
+        f"and dpo=True if there are columns; to learn the better answers alone, {fix}"
+    )
 
 
 def check_answer(record: Mapping[str, Any], columns: Sequence[str]) -> None:

@@ -23,7 +23,7 @@ class Rows(NamedTuple):
     Attributes:
       size: the number of rows.
       read: `read(indices)` -> `tokens`, [rows, context + 1]; for chats also `segments` and the boolean
-        `weight`, both [rows, context].
+        `weight`, both [rows, context]. Pairs have the arrays of `DPO`.
       counted: for each row, how many of its tokens count for the loss. None means all.
       digest: `digest()` -> a hash of the data, which does not depend on the names of their files.
     """

@@ -111,12 +111,14 @@ def of_chats(source: Source, how: Reading, order: Order, *, separates: bool, tem
 def read_private_chats(
     source: Source, how: Reading, order: Order, *, separates: bool, template: str
 ) -> Data:
-    """Chats as records of DP-SGD: each has a row and a mean loss of its own, and none is held out."""
+    """Chats or pairs as records of DP-SGD: each has a loss of its own, and none is held out."""
     chats = corpus.of_chats(source, how, packs=separates, template=template, as_records=True)
     (rows,) = chats.train
 
     def read(indices: np.ndarray, generator: np.random.Generator) -> Arrays:
         batch = rows.read(indices)
+        if how.options.dpo:
+            return batch
         counts = batch["weight"]
         return batch | {"weight": (counts / counts.mean(1, keepdims=True)).astype(np.float32)}
 

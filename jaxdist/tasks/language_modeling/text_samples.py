@@ -11,6 +11,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 from jaxdist.execution.one_model import find_trainer_mesh
 from jaxdist.models import GPT, Llama
+from jaxdist.tasks.language_modeling.dpo import select_side
 from jaxdist.tasks.language_modeling.generation import generate
 from jaxdist.tasks.perplexity import evaluated, on_mesh_of
 
@@ -26,6 +27,13 @@ def preview(batch: Mapping[str, Any], *, tokenizer: Any, is_bytes: bool) -> str:
     >>> preview(batch, tokenizer=None, is_bytes=True)
     'Hi ⟦Ho⟧ (and 1 more that the loss does not count)'
     """
+    if "counts" in batch:
+        chosen, rejected = (
+            preview(select_side(batch, side), tokenizer=tokenizer, is_bytes=False)
+            for side in (0, 1)
+        )
+        return f"chosen: {chosen}\nrejected: {rejected}"
+
     rows = np.asarray(batch["bytes" if "bytes" in batch else "tokens"])
     first = (0,) * (rows.ndim - 1)  # The batch may have an axis of workers.
     row = rows[first]

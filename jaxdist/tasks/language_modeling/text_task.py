@@ -7,11 +7,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from flax import linen as nn
 
 from jaxdist.data.global_streams import GlobalBatches
 from jaxdist.data.record_stream import RecordStream
 from jaxdist.errors import Refused
 from jaxdist.models import GPT, Llama, pretrained
+from jaxdist.models.lora import REFERENCE
 from jaxdist.tasks import evaluation
 from jaxdist.tasks.base import Evaluation, Task
 from jaxdist.tasks.language_modeling import (
@@ -28,6 +30,13 @@ from jaxdist.tasks.language_modeling import (
     trained_tokens,
 )
 from jaxdist.tasks.language_modeling.chat_templates import PLAIN
+from jaxdist.tasks.language_modeling.dpo import (
+    DPO,
+    add_reference,
+    check_beta,
+    drop_reference,
+    select_side,
+)
 from jaxdist.tasks.language_modeling.language_models import LanguageModel
 from jaxdist.tasks.language_modeling.row_stream import Arrays, RowStream
 from jaxdist.tasks.language_modeling.special_tokens import plain_copy
@@ -88,6 +97,8 @@ def text(
     private: bool = False,
     streaming: bool = False,
     default_context: int | None = None,
+    dpo: bool = False,
+    beta: float | None = None,
 ) -> Task:
     """Predicts the next token of texts, chats or token shards; by default the bytes of Python's reference.
 
@@ -102,6 +113,10 @@ def text(
     A record with `text` is a document. One with `messages`, `conversations`, `prompt` and `completion`, or
     `instruction` and `output` is a chat. Chats are rendered with a chat template and packed into rows, and
     only the assistant's tokens count. `Task.read` names whatever is not used; see docs/training/text_data.md.
+
+    A record that has only a `chosen` and a `rejected` answer is a pair, and pairs are learned with DPO; see
+    docs/training/preferences.md. The loss and `test` then have the `reward_accuracy` and the `reward_margin`.
+    The parameters get the frozen subtree `dpo_reference`, a copy of those that are trained.
 
     The documents and chats of a row do not attend to each other. There are two exceptions: a `GPT` on text
     files, unless `end_token`, `held_out`, `sites` or weights are given; and texts for a model that takes
@@ -179,11 +194,16 @@ def text(
       streaming: reads `tokens` in blocks, so that they can be in a bucket: `"gs://bucket/train_*.bin"`. The
         rows then have another order; see docs/scale/streaming.md.
       default_context: see `context`. None means the model's context, for a `Llama` at most 2,048.
+      dpo: reads pairs also from records that could serve as chats or documents. The last two of several
+        `column`s are then the better and the worse answer.
+      beta: DPO's factor on the rewards; a smaller one lets the model move further from its start. It implies
+        `dpo`. None means 0.1.
 
     Returns:
       A `Task`. Batches have `tokens`, integers [(workers,) batch_size, context + 1]; for a `GPT` on bytes
       their name is `bytes`. Chats and paragraphs also have `weight`, float32 with one column less, and
-      chats and records that contain the end token have `segments` of that shape.
+      chats and records that contain the end token have `segments` of that shape. Pairs have
+      `tokens` and the boolean `counts`, with an axis for the two answers before the last.
 
     Raises:
       Refused: the model has fewer tokens than the data, or a file cannot be read, is damaged or is too short.
@@ -197,6 +217,7 @@ def text(
     size = _context(model, context, default_context)
     if workers is None and (private or sites > 1):
         raise Refused("private= and sites= need the number of workers; write jd.tasks.text(2, ...)")
+    params = drop_reference(params)
     language_models.check_params(params)
     adapter = language_models.Lora(lora_rank, frozen_dtype, lora_alpha, lora_layers)
     if forward is None or adapter != language_models.Lora():  # a `forward` may apply LoRA itself
@@ -218,8 +239,20 @@ def text(
     is_gpt, is_bytes = isinstance(model, GPT), tokenizer is None and tokens is None
     special = special_tokens.of(tokenizer, None if is_bytes else model, end_token)
     readers = [examples.Reader(x, options) for x in mixture.sources if x]
+    if dpo or beta is not None:
+        kinds = {"pairs"}
+    else:
+        kinds = set() if is_bytes else {x.find_kind(prefers_text=is_gpt) for x in readers}
+    if "pairs" in kinds:
+        beta = check_beta(beta)
+        options = options._replace(dpo=True)
+        if tokenizer is None or not readers or not isinstance(model, nn.Module):
+            raise Refused(
+                "DPO needs a module of Flax Linen with a tokenizer, such as a pretrained model, and a file "
+                "of pairs; write file='preferences.jsonl'"
+            )
     template = ""
-    if not is_bytes and any(x.holds_chats(prefers_text=is_gpt) for x in readers):
+    if kinds - {"documents"}:
         if is_mixed:
             raise Refused(
                 "the weights in file= are for texts, and not for chats: write a list of files"
@@ -305,26 +338,36 @@ def text(
             network = language_models.of(
                 model, params, forward=forward, context=size, adapter=adapter
             )
-    task = _task(model, network, loaded, batch_size, is_trained=params is not None)
+    task = _task(model, network, loaded, batch_size, is_trained=params is not None, beta=beta)
     if workers is None:
         task = task._replace(stream=GlobalBatches(task.stream))
     if private:
-        task = task._replace(not_private="", privacy_unit="chat", clip_norm=1.0)
-        if isinstance(model, GPT | Llama) and forward is None:
+        unit = "pair" if options.dpo else "chat"
+        task = task._replace(not_private="", privacy_unit=unit, clip_norm=1.0)
+        if is_decoder and forward is None:
             mark_as_mean(task.loss_fn)
     if not adapter.rank:
         return task
     named: dict[str, Any] = pretrained.base_models.about(base_model, frozen_dtype)
     if isinstance(params, Mapping) and (padding := pretrained.peft.padding(params.get("lora", {}))):
         named["padding_parameters"] = padding
-    return task._replace(frozen=("base",), metadata={**task.metadata, **named})
+    frozen = ("base", REFERENCE) if options.dpo else ("base",)
+    return task._replace(frozen=frozen, metadata={**task.metadata, **named})
 
 
 def _task(
-    model: Any, network: LanguageModel, loaded: Data, batch_size: int, *, is_trained: bool
+    model: Any,
+    network: LanguageModel,
+    loaded: Data,
+    batch_size: int,
+    *,
+    is_trained: bool,
+    beta: float | None,
 ) -> Task:
-    unit = "bytes" if "bytes" in loaded.test else "tokens"
-    size, tokenizer = loaded.test[unit].shape[1] - 1, loaded.tokenizer
+    dpo = None if beta is None else DPO(network, beta)
+    sample_rows = select_side(loaded.test, 0) if dpo else loaded.test
+    unit = "bytes" if "bytes" in sample_rows else "tokens"
+    size, tokenizer = sample_rows[unit].shape[1] - 1, loaded.tokenizer
     model = special_tokens.stopping_at(model, tokenizer, loaded.ends)
     stops = special_tokens.stops(model) or loaded.ends
 
@@ -334,7 +377,7 @@ def _task(
     def samples(params: Any, key: jax.Array) -> dict[str, str]:
         if loaded.is_bytes:
             return {"text": written(predict, params, key, context=size, length=min(4 * size, 1024))}
-        options = {"test": loaded.test, "tokenizer": tokenizer, "stops": stops}
+        options = {"test": sample_rows, "tokenizer": tokenizer, "stops": stops}
         return {"text": continued(model, predict, params, key, **options)}
 
     def unpack(batch: Any) -> tuple[jax.Array, Any, jax.Array, Any]:
@@ -352,6 +395,8 @@ def _task(
         return (token_losses * jnp.asarray(weights, token_losses.dtype)).mean(-1)
 
     def loss_fn(params: Any, batch: Any, key: jax.Array) -> tuple[jax.Array, dict[str, Any]]:
+        if dpo:
+            return dpo.compute_loss(params, batch)
         inputs, segments, labels, weights = unpack(batch)
         return network.loss_sum(params, inputs, segments, key, labels, weights) / labels.size, {}
 
@@ -359,7 +404,9 @@ def _task(
         return {"bits_per_byte": losses(params, batch) / np.log(2)}
 
     def make_evaluation(test: Arrays) -> Evaluation:
-        if loaded.is_bytes and isinstance(model, GPT):
+        if dpo:
+            made = dpo.make_evaluation(test, batch_size)
+        elif loaded.is_bytes and isinstance(model, GPT):
             made = evaluation.mean(bits, test, better="lower", batch_size=64)
         else:
             rows = min(max(1, LOGITS // (size * network.vocabulary)), len(test[unit]))
@@ -377,11 +424,12 @@ def _task(
     evaluations |= file_evaluations.make_for_each(loaded.parts, make_evaluation)
     is_known = isinstance(model, Llama) or (isinstance(model, GPT) and not loaded.is_bytes)
     metadata = pretrained.about(model, tokenizer) if is_known else {}
-    if is_known and "weight" in loaded.test and not loaded.is_bytes:
+    if is_known and "weight" in sample_rows and not loaded.is_bytes:
         metadata["context"] = size
     remarks = [metadata.get("tokenizer_remark")]
+    meaning = _meaning(loaded, network.vocabulary)
     has_whole_rows = isinstance(loaded.stream, RowStream | RecordStream | StreamedRowStream)
-    return Task(
+    task = Task(
         init=network.init,
         loss_fn=loss_fn,
         stream=loaded.stream,
@@ -389,16 +437,28 @@ def _task(
         evaluate_file=evaluate_file,
         samples=samples,
         predict=predict,
-        example=loaded.test[unit][:1, :-1].astype(np.int32),
+        example=sample_rows[unit][:1, :-1].astype(np.int32),
         metadata=metadata,
         read=[*loaded.read, *filter(None, remarks)],
-        meaning=_meaning(loaded, network.vocabulary),
+        meaning=meaning,
         tokens_per_example=size if has_whole_rows else 0,
         epoch_steps=loaded.epoch_steps,
         preview=partial(preview, tokenizer=tokenizer, is_bytes=loaded.is_bytes),
         data_digest=loaded.digest,
         not_private="it cuts and packs documents into rows, so a row is not one record; for chats write "
         "jd.tasks.text(..., private=True), or else a Task with one padded document in each example",
+        convert_start=drop_reference if isinstance(model, nn.Module) else None,
+    )
+    if not dpo:
+        return task
+    return task._replace(
+        init=dpo.init,
+        frozen=(REFERENCE,),
+        convert_start=add_reference,
+        metadata={**metadata, "dpo_beta": beta},
+        meaning={**meaning, "beta of DPO": beta},
+        read=[f"DPO with beta={beta:g}; the reference is the model at the start", *task.read],
+        tokens_per_example=2 * size,
     )
 
 

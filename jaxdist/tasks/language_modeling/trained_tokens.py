@@ -1,13 +1,13 @@
 """Chooses the tokens whose embeddings LoRA trains, because a pretrained model may never have seen them."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.errors import Refused
-from jaxdist.models import GPT, Llama, lora
+from jaxdist.models import lora
 from jaxdist.models.pretrained import tokenizer_settings
 from jaxdist.tasks.language_modeling import special_tokens
 from jaxdist.tasks.language_modeling.language_models import has_adapter
@@ -26,7 +26,7 @@ def find_named(names: Sequence[str], tokenizer: Any) -> list[int]:
 
 
 def choose(
-    model: GPT | Llama,
+    model: Any,
     params: Params,
     tokenizer: Any,
     *,
@@ -39,7 +39,7 @@ def choose(
     """The tokens whose rows are trained, in addition to those of an adapter in the parameters.
 
     Args:
-      model: the model. It has learned the tokens at which it stops.
+      model: a `Llama` or a `GPT`. It has learned the tokens at which it stops.
       params: those to start from, or None.
       tokenizer: the tokenizer.
       named: the user's choice, which replaces `closing` and `counted`.
@@ -73,7 +73,7 @@ def choose(
     if named is None:
         trained |= missing
 
-    table = base and base.get("output_embedding", base["token_embedding"])
+    table = isinstance(base, Mapping) and base.get("output_embedding", base["token_embedding"])
     if repeated := {x for x in {*counted, *closing} - trained if _is_repeated(table, x)}:
         raise Refused(
             f"the loss counts {name_tokens(repeated, tokenizer)}, whose embedding equals that of another "

@@ -98,11 +98,10 @@ PREFERENCES = {
 @pytest.mark.parametrize("layout", PREFERENCES)
 def test_preference_data_are_named_and_the_advice_learns_the_better_answers(layout, tmp_path):
     records = [PREFERENCES[layout](str(i)) for i in range(5)]
-    for column in (None, "rejected"):
-        with pytest.raises(jd.Refused, match="it is preference data") as error:
-            learn_answers(records, tmp_path, column=column)
-        (advice,) = re.findall(r"column=(.*) \(read as", str(error.value))
-        assert learn_answers(records, tmp_path, column=ast.literal_eval(advice)) == {"good"}
+    with pytest.raises(jd.Refused, match="it is preference data") as error:
+        learn_answers(records, tmp_path, column="rejected")
+    (advice,) = re.findall(r"column=(.*) \(read as", str(error.value))
+    assert learn_answers(records, tmp_path, column=ast.literal_eval(advice)) == {"good"}
 
 
 def test_a_file_whose_only_chat_is_held_out_is_named(tmp_path):

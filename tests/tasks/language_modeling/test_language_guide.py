@@ -1,4 +1,4 @@
-"""The commands of docs/training/language_models.md, with a tiny model in place of SmolLM2."""
+"""The commands of the guides on language models and on DPO, with a tiny model in place of SmolLM2."""
 
 import re
 import shlex
@@ -15,19 +15,21 @@ from support.source_tree import ROOT
 import jaxdist as jd
 from jaxdist.cli import main
 
-pytestmark = [pytest.mark.slow, pytest.mark.essential]
+pytestmark = pytest.mark.slow
 PAGE = (ROOT / "docs/training/language_models.md").read_text("utf-8")
 PARAMS = random_params(MODEL)
 
 
-def commands(section):
+def commands(section, page=PAGE):
     """The arguments of the `jaxdist` commands in a section, with absolute paths."""
-    code = blocks(PAGE.split(f"\n## {section}\n")[1])[0].code
+    code = next(
+        x.code for x in blocks(page.split(f"\n## {section}\n")[1]) if "jaxdist train" in x.code
+    )
     code = code.replace("\\\n", "").replace(" &\n", "\n")
     code = code.replace("HuggingFaceTB/SmolLM2-135M-Instruct", "model").replace(
         "configs/", f"{ROOT}/configs/"
     )
-    code = re.sub(r"(--(?:model|file|folder|workdir) )", rf"\1{Path.cwd()}/", code)
+    code = re.sub(r"(--(?:model|file|held-out|folder|workdir) )", rf"\1{Path.cwd()}/", code)
     return [shlex.split(line)[1:] for line in code.splitlines() if line.startswith("jaxdist ")]
 
 
@@ -57,6 +59,7 @@ def assert_exported(run):
     )
 
 
+@pytest.mark.essential
 @pytest.mark.interop
 def test_one_host_goes_from_chats_to_a_model_that_transformers_opens(folder, capsys):
     pytest.importorskip("transformers", reason="needs the extra interop")
@@ -85,6 +88,7 @@ def test_one_host_goes_from_chats_to_a_model_that_transformers_opens(folder, cap
     np.testing.assert_allclose(logits, np.asarray(expected)[:, : tokens.shape[1]], atol=1e-4)
 
 
+@pytest.mark.essential
 @pytest.mark.processes
 def test_two_sites_with_their_own_chats_end_with_one_model(folder):
     *sites, export = commands("Fine-tuning on two sites")
@@ -101,3 +105,20 @@ def test_two_sites_with_their_own_chats_end_with_one_model(folder):
     assert main.main([*export, "--transformers"]) == 0
     assert not (folder / "tuned" / "params.jaxdist").exists()
     assert_exported("runs/north")
+
+
+@pytest.mark.processes
+def test_two_sites_learn_the_preferences_of_both(folder, capsys):
+    page = (ROOT / "docs/training/preferences.md").read_text("utf-8")
+    exec(next(block.code for block in blocks(page) if "write_text" in block.code), {})
+    *sites, evaluate, export = commands("On two sites", page)
+    # The small model has a token for almost every character.
+    sites = [[{"40": "128"}.get(word, word) for word in site] for site in sites]
+    for process in [runs.start(*site, XDG_CACHE_HOME=str(folder)) for site in sites]:
+        code, _, err = runs.ended(process, seconds=400)
+        assert code == 0, err
+    for site in ("north", "south"):
+        assert runs.lines(folder / "runs" / site)[-1]["test/reward_margin"] > 0
+    assert main.main(evaluate) == 0 == main.main(export)
+    assert float(re.search(r"reward.margin +(\S+)", capsys.readouterr().out)[1]) > 0
+    assert jd.models.load_pretrained("tuned").model == MODEL
