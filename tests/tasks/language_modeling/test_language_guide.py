@@ -113,7 +113,7 @@ def test_two_sites_learn_the_preferences_of_both(folder, capsys):
     exec(next(block.code for block in blocks(page) if "write_text" in block.code), {})
     *sites, evaluate, export = commands("On two sites", page)
     # The small model has a token for almost every character.
-    sites = [[{"40": "128"}.get(word, word) for word in site] for site in sites]
+    sites = [[{"32": "128"}.get(word, word) for word in site] for site in sites]
     for process in [runs.start(*site, XDG_CACHE_HOME=str(folder)) for site in sites]:
         code, _, err = runs.ended(process, seconds=400)
         assert code == 0, err
