@@ -64,7 +64,18 @@ def list_rows() -> list[Row]:
         Row("run", "135M, a run with a save", run, "its bare step", steps["135M"]),
         Row("site", "1B, 8 rows, a site with signs every 30 steps", site, "its steps alone", None),
         Row("private", "135M, DP-SGD, 128 rows of 512", private, "no privacy", not_private),
+        *list_worker_rows(),
     ]
+
+
+def list_worker_rows() -> Iterator[Row]:
+    """Many workers with 16,384 tokens each, compared with one worker that has all their rows."""
+    cases = [*itertools.product(("30M", "135M"), (8, 32), ["DiLoCo"]), ("30M", 32, "gossip")]
+    cases += [("30M", 8, method) for method in ("gossip", "Muon", "int8", "signs", "top-k")]
+    for model, workers, method in cases:
+        job = Job("jaxdist", "step", model, 8 * workers, 2048, workers=workers, method=method)
+        single = job._replace(workers=1, method=method if method == "Muon" else "")
+        yield Row("workers", f"{model}, {workers} workers, {method}", job, "one worker", single)
 
 
 @contextlib.contextmanager
@@ -154,7 +165,9 @@ def select_rows(groups: Sequence[str], **changes: Any) -> list[Row]:
             print(f"{row.name}: {row.other_name} needs the extra interop", file=sys.stderr)
             continue
         other = row.other and row.other._replace(**changes)
-        selected.append(row._replace(job=row.job._replace(**changes), other=other))
+        job = row.job._replace(**changes)
+        job = job._replace(workers=min(job.workers, job.rows))
+        selected.append(row._replace(job=job, other=other))
     return selected
 
 
@@ -168,7 +181,7 @@ def measure(
     """Tokens per second of Llamas in bfloat16, on a GPU of at least 80 GB.
 
     Args:
-      only: some of torch, jax, chats, lora, run, site and private (default: all)
+      only: some of torch, jax, chats, lora, run, site, private and workers (default: all)
       parallel: the jobs that compile at the same time (default: one for each core)
       profile: also print the slowest kernels of each step of JAX
       tiny: rehearse with a tiny model, which needs no GPU

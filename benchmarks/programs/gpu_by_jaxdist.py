@@ -1,5 +1,6 @@
-"""A Llama's training with jaxdist: a bare step, a whole run, a private run, or a site."""
+"""A Llama's training with jaxdist: a bare step of any workers, a whole run, a private run, or a site."""
 
+import runpy
 import time
 from functools import partial
 from pathlib import Path
@@ -21,14 +22,43 @@ OPTIMIZER = optax.chain(
     optax.adamw(gpu_jobs.LEARNING_RATE, weight_decay=gpu_jobs.WEIGHT_DECAY),
 )
 MODEL = jd.models.Llama(context=JOB.length, dtype=jnp.bfloat16, **JOB.sizes._asdict())
+CONFIG = Path(__file__).parents[2] / "configs/language_model.py"
 SITE_PERIOD = 30
+# Each timed round of steps has one exchange of DiLoCo, which is far more often than in a real training.
+PERIOD = 4
+MICROBATCH_TOKENS = 65536
+COMPRESSORS = {
+    "int8": jd.compress.int8(),
+    "signs": jd.compress.error_feedback(jd.compress.sign()),
+    "top-k": jd.compress.error_feedback(jd.compress.chunked_top_k(64, chunk=4096, bits=2)),
+}
+
+
+def make_algorithm() -> jd.Algorithm:
+    """The algorithm of the job. One worker has only its optimizer."""
+    optimizer = OPTIMIZER
+    if JOB.method == "Muon":
+        choose_axes = partial(jax.tree.map_with_path, runpy.run_path(str(CONFIG))["get_muon_axes"])
+        muon = optax.contrib.muon(gpu_jobs.LEARNING_RATE, muon_weight_dimension_numbers=choose_axes)
+        optimizer = optax.chain(optax.clip_by_global_norm(1.0), muon)
+    if JOB.workers == 1:
+        return jd.all_reduce(optimizer)
+    if JOB.method == "gossip":
+        return jd.gossip(optimizer, jd.topology.ring(JOB.workers))
+    outer = optax.sgd(0.7, momentum=0.9, nesterov=True)
+    return jd.diloco(optimizer, outer, period=PERIOD, compressor=COMPRESSORS.get(JOB.method))
 
 
 def make_text_task(**options: Any) -> jd.tasks.Task:
     """The text task on random tokens, in which each row is one document."""
     np.save("tokens.npy", JOB.draw_tokens(batches=40).ravel().astype(np.uint32))
     return jd.tasks.text(
-        1, model=MODEL, tokens="tokens.npy", context=JOB.length, batch_size=JOB.rows, **options
+        JOB.workers,
+        model=MODEL,
+        tokens="tokens.npy",
+        context=JOB.length,
+        batch_size=JOB.rows // JOB.workers,
+        **options,
     )
 
 
@@ -61,8 +91,14 @@ def make_chat_task(mean_tokens: int, **options: Any) -> jd.tasks.Task:
 
 def measure_step(task: jd.tasks.Task) -> None:
     """Measures `trainer.step` for one batch."""
-    trainer = jd.execute(jd.all_reduce(OPTIMIZER), task.loss_fn, workers=1, frozen=task.frozen)
-    batch = task.stream.batch(0)
+    trainer = jd.execute(
+        make_algorithm(),
+        task.loss_fn,
+        workers=JOB.workers,
+        frozen=task.frozen,
+        accumulate=max(JOB.rows * JOB.length // MICROBATCH_TOKENS, 1),
+    )
+    batch = trainer.put_batch(task.stream.batch(0))  # Only then is `lower` the program of the step.
     init = jax.jit(task.init)
     init.lower(jax.random.key(0)).compile()
     start = time.perf_counter()

@@ -33,6 +33,7 @@ class Sizes(NamedTuple):
 
 
 MODELS = {
+    "30M": Sizes(8192, 6, 8, 4, 512, 2048),
     "135M": Sizes(49152, 30, 9, 3, 576, 1536),  # SmolLM2
     "0.5B": Sizes(151936, 24, 14, 2, 896, 4864),  # Qwen2.5, without its biases
     "1B": Sizes(128256, 16, 32, 8, 2048, 8192),  # Llama 3.2
@@ -51,6 +52,8 @@ class Job(NamedTuple):
       rows: the rows of a batch.
       length: the tokens of a row.
       profile: whether a step of JAX also reports its slowest kernels.
+      workers: those that share the rows.
+      method: what they train with: DiLoCo, gossip, Muon, or the name of a compressor for DiLoCo.
     """
 
     program: str
@@ -59,6 +62,8 @@ class Job(NamedTuple):
     rows: int
     length: int
     profile: bool = False
+    workers: int = 1
+    method: str = ""
 
     @property
     def sizes(self) -> Sizes:
