@@ -76,7 +76,8 @@ class ChatEncoder:
             reader.counts["closing"][self._default.closing] = 1
         position = 0
         if reader.options.dpo:
-            rendered = reader.pairs(records, partial(self._render_pair, reader.counts))
+            render = partial(self._render_pair, reader.counts)
+            rendered = reader.pairs(records, render, joins_texts=self._default.is_concatenation)
         else:
             rendered = reader.chats(records, partial(self._render, reader.counts))
         for batch in document_encoding.make_batches(rendered, _count_characters):
@@ -108,11 +109,6 @@ class ChatEncoder:
                 position += len(ids)
 
     def _render_pair(self, counts: Mapping[str, Counter[str]], pair: Pair) -> list[Passage]:
-        if not pair.has_roles and not self._default.is_concatenation:
-            raise Refused(
-                'it has two texts and no "prompt", so a chat template cannot tell the question from the '
-                "answers; add the prompt, or write chat_template='concatenated' to learn them as they are"
-            )
         chosen, rejected = (self._render(counts, chat) for chat in (pair.chosen, pair.rejected))
         if len(chosen) > 1 or len(rejected) > 1:
             raise Refused(

@@ -159,15 +159,19 @@ class Reader:
         return self._convert_records(records, make_chat)
 
     def pairs[Example](
-        self, records: Iterable[Record], convert: Callable[[preferences.Pair], Example]
+        self,
+        records: Iterable[Record],
+        convert: Callable[[preferences.Pair], Example],
+        *,
+        joins_texts: bool,
     ) -> Iterator[Example]:
-        """The result of `convert(pair)` for each record of preference data."""
+        """The result of `convert(pair)` for each record; see `preferences.read_pair`."""
 
         def make_pair(record: Record) -> Example:
             if record.problem:
                 raise Refused(record.problem)
             fields = record.value if isinstance(record.value, Mapping) else {}
-            pair = preferences.read_pair(fields, self.options.columns)
+            pair = preferences.read_pair(fields, self.options.columns, joins_texts=joins_texts)
             example = convert(pair)
             self._count(record, pair.columns, chat_records.FIELDS)
             return example

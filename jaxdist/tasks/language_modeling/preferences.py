@@ -46,13 +46,11 @@ class Pair(NamedTuple):
       chosen: the better one.
       rejected: the worse one.
       columns: the fields that were read.
-      has_roles: False if the prompt is only the common beginning of two texts.
     """
 
     chosen: Chat
     rejected: Chat
     columns: tuple[str, ...]
-    has_roles: bool = True
 
 
 def find_answers(record: Any) -> tuple[str, ...]:
@@ -61,10 +59,15 @@ def find_answers(record: Any) -> tuple[str, ...]:
     return next((x for x in PAIRS.items() if all(fields.get(name) is not None for name in x)), ())
 
 
-def read_pair(record: Mapping[str, Any], named: Sequence[str]) -> Pair:
-    """The pair of a record. The last two of the `named` fields, if any, have the answers.
+def read_pair(record: Mapping[str, Any], named: Sequence[str], *, joins_texts: bool) -> Pair:
+    """The pair of a record.
 
-    >>> pair = read_pair({"prompt": "2+2?", "chosen": "4", "rejected": "5"}, ())
+    Args:
+      record: its fields.
+      named: those that the user has named, if any. The last two have the answers.
+      joins_texts: whether the chat template only concatenates the messages.
+
+    >>> pair = read_pair({"prompt": "2+2?", "chosen": "4", "rejected": "5"}, (), joins_texts=False)
     >>> [message["content"] for message in pair.rejected.messages]
     ['2+2?', '5']
     """
@@ -85,23 +88,29 @@ def read_pair(record: Mapping[str, Any], named: Sequence[str]) -> Pair:
     fields |= {
         x: list_objects(fields, x) for x in (*prompts, *answers) if holds_messages(fields.get(x))
     }
-    if prompts and _has_own_prompt(fields[answers[0]], fields[prompts[0]]):
+    columns = (*prompts, *answers)
+    prompt = fields[prompts[0]] if prompts else ""
+    are_texts = all(isinstance(x, str) for x in (prompt, *map(fields.get, answers)))
+    if are_texts and not joins_texts and all(_is_transcript(prompt, fields[x]) for x in answers):
+        fields |= {name: _parse_transcript(prompt + fields[name]) for name in answers}
         prompts = ()
-    elif prompts and is_list(fields[prompts[0]]) and _ends_with_answer(fields[prompts[0]]):
-        fields[prompts[0]] = fields[prompts[0]][:-1]  # The file also serves supervised training.
-
-    texts = [fields[name] for name in answers]
-    has_roles = True
-    if not prompts and all(isinstance(text, str) for text in texts):
-        has_roles = all(TRANSCRIPT.match(text) for text in texts)
-        messages = map(_parse_transcript, texts) if has_roles else _split_texts(texts)
-        fields |= zip(answers, messages, strict=True)
+    elif are_texts and not prompts and joins_texts:
+        fields |= zip(answers, _split_texts([fields[name] for name in answers]), strict=True)
+    elif _has_own_prompt(fields[answers[0]], prompt):
+        prompts, columns = (), answers
+    elif not prompts:
+        raise Refused(
+            "it has no \"prompt\" for its answers; write column=['PROMPT', 'chosen', 'rejected'] with "
+            "dpo=True, or chat_template='concatenated' to learn two whole texts as they are"
+        )
+    elif prompts[0] != "prompt" and is_list(prompt) and _ends_with_answer(prompt):
+        fields[prompts[0]] = prompt[:-1]  # The file also serves supervised training.
 
     chosen, rejected = (chat_of(fields, [*prompts, name]) for name in answers)
     common = count_common(chosen.messages, rejected.messages)
     for message in chosen.messages[:common] + rejected.messages[:common]:
         message["weight"] = 0
-    return Pair(chosen, rejected, (*prompts, *answers), has_roles)
+    return Pair(chosen, rejected, columns)
 
 
 def _has_own_prompt(answer: Any, prompt: Any) -> bool:
@@ -113,6 +122,11 @@ def _has_own_prompt(answer: Any, prompt: Any) -> bool:
 
 def _ends_with_answer(messages: Sequence[Message]) -> bool:
     return bool(messages) and (messages[-1].get("role") or messages[-1].get("from")) in ANSWERING
+
+
+def _is_transcript(prompt: str, answer: str) -> bool:
+    asks_for_answer = not prompt or prompt.rstrip().endswith("Assistant:")
+    return asks_for_answer and bool(TRANSCRIPT.match(prompt + answer))
 
 
 def _parse_transcript(text: str) -> list[Message]:

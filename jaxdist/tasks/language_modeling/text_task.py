@@ -231,6 +231,7 @@ def text(
     if tokens is not None and skip_bad_records:
         raise Refused("skip_bad_records is for records, and not for tokens: leave it out")
     _check_streaming(tokens, streaming)
+
     file = tfds_texts.resolve(file, encoding=encoding)
     held_out = tfds_texts.resolve(held_out, encoding=encoding, splits=("validation", "test"))
     mixture = sources.find_mixture(file)
@@ -239,18 +240,18 @@ def text(
     is_gpt, is_bytes = isinstance(model, GPT), tokenizer is None and tokens is None
     special = special_tokens.of(tokenizer, None if is_bytes else model, end_token)
     readers = [examples.Reader(x, options) for x in mixture.sources if x]
-    if dpo or beta is not None:
-        kinds = {"pairs"}
-    else:
-        kinds = set() if is_bytes else {x.find_kind(prefers_text=is_gpt) for x in readers}
+    kinds = {"pairs"} if dpo or beta is not None else set()
+    if not kinds and not is_bytes:
+        kinds = {reader.find_kind(prefers_text=is_gpt) for reader in readers}
     if "pairs" in kinds:
-        beta = check_beta(beta)
-        options = options._replace(dpo=True)
         if tokenizer is None or not readers or not isinstance(model, nn.Module):
             raise Refused(
                 "DPO needs a module of Flax Linen with a tokenizer, such as a pretrained model, and a file "
                 "of pairs; write file='preferences.jsonl'"
             )
+        beta = check_beta(beta)
+        options = options._replace(dpo=True)
+
     template = ""
     if kinds - {"documents"}:
         if is_mixed:
@@ -271,6 +272,7 @@ def text(
             "differential privacy needs chats and a model with a tokenizer, because documents and token "
             "shards are cut into rows that are not records; write file='chats.jsonl'"
         )
+
     is_decoder = isinstance(model, GPT | Llama)
     trains_rows = bool(adapter.rank) and is_decoder and tokenizer is not None
     if lora_tokens and not trains_rows:
@@ -288,6 +290,7 @@ def text(
         _check_vocabulary(model, network.vocabulary, tokenizer, is_trained=params is not None)
     if end_token is not None and end_token >= network.vocabulary:
         raise Refused(f"end_token={end_token}: expected a token from 0 to {network.vocabulary - 1}")
+
     how = corpus.Reading(size, network.vocabulary, tokenizer, special, held_out, options)
     may_derive = not private and sites == 1
     if context is None and is_decoder and may_derive:
@@ -318,6 +321,7 @@ def text(
     elif not loaded.is_held_out:
         loaded.read.append(NO_EVALUATION)
         warn(NO_EVALUATION, stacklevel=3)
+
     if new_tokens:
         loaded.read.append(f"the embedding gets {len(new_tokens):,} rows for the added tokens")
     if trains_rows:
@@ -338,6 +342,7 @@ def text(
             network = language_models.of(
                 model, params, forward=forward, context=size, adapter=adapter
             )
+
     task = _task(model, network, loaded, batch_size, is_trained=params is not None, beta=beta)
     if workers is None:
         task = task._replace(stream=GlobalBatches(task.stream))

@@ -47,6 +47,11 @@ FORMS = {
         "preferred_output": [GOOD],
         "non_preferred_output": [BAD],
     },
+    "transcript as the prompt": {
+        "prompt": "Human: Who?\n\nAssistant:",
+        "chosen": " good",
+        "rejected": " bad",
+    },
     "history": {
         "prompt": "Who?",
         "chosen": [*HISTORY, QUESTION, GOOD],
@@ -107,6 +112,7 @@ def test_what_cannot_be_learned_is_rejected_or_counted(tmp_path):
     for words, options in {
         "record 21 .* is no pair for DPO": {"records": [*PAIRS, {"prompt": "?", "chosen": "a"}]},
         "record 1 .* is no pair for DPO": {"records": [{"messages": HISTORY}], "dpo": True},
+        'has no "prompt"': {"records": [{"query": "?", "chosen": [GOOD], "rejected": [BAD]}]},
         "beta=0: expected a positive number": {"beta": 0},
         "DPO needs .* a tokenizer": {"tokenizer": None, "dpo": True},
         "20 pairs .* would lose their ends": {"default_context": 20, "workers": 2, "sites": 2},
