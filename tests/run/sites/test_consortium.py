@@ -288,7 +288,11 @@ def test_a_stricter_site_does_not_resume_with_the_epsilon_of_the_file():
     with pytest.warns(jd.ResultWarning, match="before the first checkpoint: --epsilon was 1.0"):
         results = joint_jobs.together(
             partial(train_config, advised, Path("run"), resume="force"),
-            partial(train_config, read("--signing-key-file north"), Path("partner")),
+            partial(
+                train_config,
+                read("--signing-key-file north --ledger north.ledger"),
+                Path("partner"),
+            ),
         )
     assert all(result.finished for result in results)
 
