@@ -2,7 +2,7 @@
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.random.bit_generator import ISeedSequence
@@ -45,14 +45,14 @@ def make_generators(
     return (np.random.Generator(np.random.PCG64(x)) for x in hashed)
 
 
-class _HashedSeed(ISeedSequence):
+@ISeedSequence.register
+class _HashedSeed(NamedTuple):
     """Gives a bit generator a state that is known already."""
 
-    def __init__(self, state: np.ndarray) -> None:
-        self._state = state
+    state: np.ndarray
 
     def generate_state(self, n_words: int, dtype: Any = np.uint32) -> np.ndarray:
-        return self._state
+        return self.state
 
 
 def _hash_seeds(words: np.ndarray) -> np.ndarray:
