@@ -134,6 +134,25 @@ def test_any_model_looks_up_tokens_in_a_table_that_is_split_on_two_axes(spec, wo
     np.testing.assert_allclose(trainer.readout(state), table * (1 - 0.1 * uses), atol=1e-6)
 
 
+@pytest.mark.medium
+def test_the_rows_of_a_split_table_reach_their_examples_without_being_gathered():
+    def loss(table, tokens):
+        return jnp.sum(
+            jnp.sin(jax.lax.with_sharding_constraint(table[tokens], P("fsdp", None, "model")))
+        )
+
+    trainer = jd.execute(
+        jd.local_sgd(optax.sgd(0.1), period=2),
+        loss,
+        workers=2,
+        mesh=jd.make_mesh((2, 2, 2), ("worker", "fsdp", "model")),
+        sharding=lambda path, shape: P("model", "fsdp") if len(shape) == 2 else P(),
+    )
+    table = np.zeros((256, 64), np.float32)
+    text = trainer.lower(table, np.zeros((2, 6, 10), np.int32)).compile().as_text()
+    assert "f32[6,10,64]" not in text
+
+
 def test_an_axis_for_tensor_parallelism_that_splits_nothing_gets_a_warning():
     trainer = trainer_of(jd.all_reduce(optax.sgd(0.1)), 1, fsdp=2, model=4)
     with pytest.warns(UserWarning, match=r"0.13 GB .* 4 devices along \['model'\].*'w'"):

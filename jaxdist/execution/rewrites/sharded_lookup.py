@@ -68,7 +68,8 @@ def gather(
         shard_sizes = tuple(map(min, sizes, shard.shape, strict=True))
         return lax.gather(shard, indices, numbers, shard_sizes, **flags)
 
-    return layout.on_shards(gather_from_shard, (specs.table, specs.indices), specs.rows)
+    look_up = layout.on_shards(gather_from_shard, (specs.table, specs.indices), specs.rows)
+    return lambda table, indices: _split_examples(look_up(table, indices), specs.rows)
 
 
 def scatter_add(
@@ -99,7 +100,21 @@ def scatter_add(
         total = lax.scatter_add(shard.astype(wide), indices, rows.astype(wide), numbers, **flags)
         return total.astype(shard.dtype)
 
-    return layout.on_shards(add_to_shard, tuple(specs), specs.table)
+    add = layout.on_shards(add_to_shard, tuple(specs), specs.table)
+    return lambda table, indices, rows: add(table, indices, _split_examples(rows, specs.rows))
+
+
+def _split_examples(rows: jax.Array, spec: PartitionSpec) -> jax.Array:
+    """Moves the axes that split a worker's examples from the columns of looked-up rows to their examples.
+
+    XLA does that by an all-to-all. To reach the model's layout in one step it would gather all rows.
+    """
+    *leading, columns = layout.axes_by_dimension(spec, rows.ndim)
+    moved = [name for name in layout.example_axes(layout.axes(), len(rows)) if name in columns]
+    if not moved or not leading or any(leading):
+        return rows
+    kept = tuple(name for name in columns if name not in moved)
+    return lax.with_sharding_constraint(rows, PartitionSpec(tuple(moved), *leading[1:], kept))
 
 
 def _choose_specs(layouts: Layouts, table: jax.ShapeDtypeStruct, lookup: _Lookup) -> _Specs | None:
