@@ -80,8 +80,13 @@ def find_current_mesh() -> Mesh | None:
 
 
 def find_callers_mesh() -> Mesh | None:
-    """`find_current_mesh`, or else the mesh that `under_any_mesh` has hidden from the running function."""
-    return find_current_mesh() or _callers_mesh.get()
+    """`find_current_mesh`, or else `get_hidden_mesh`."""
+    return find_current_mesh() or get_hidden_mesh()
+
+
+def get_hidden_mesh() -> Mesh | None:
+    """The mesh that `under_any_mesh` has hidden from the running function."""
+    return _callers_mesh.get()
 
 
 @contextlib.contextmanager

@@ -9,7 +9,11 @@ from jaxdist.execution.detectors.findings import Finding as Finding
 from jaxdist.execution.detectors.findings import TracedStep as TracedStep
 from jaxdist.execution.detectors.lost_updates import find_lost_updates
 from jaxdist.execution.detectors.lost_updates import watch_loss as watch_loss
-from jaxdist.execution.detectors.mesh_use import find_idle_axes, find_sum_within_worker
+from jaxdist.execution.detectors.mesh_use import (
+    check_mesh_of_loss,
+    find_idle_axes,
+    find_sum_within_worker,
+)
 from jaxdist.execution.detectors.random_keys import find_repeated_numbers
 from jaxdist.execution.detectors.rounded_decay import find_rounded_decay
 from jaxdist.execution.detectors.split_batches import (
@@ -30,4 +34,5 @@ DETECTORS = (
 
 def find_mistakes(step: TracedStep) -> list[Finding]:
     """Runs all detectors, which read only traces."""
+    check_mesh_of_loss(step)
     return [finding for detect in DETECTORS for finding in detect(step)]

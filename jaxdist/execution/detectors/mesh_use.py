@@ -1,4 +1,4 @@
-"""Finds a loss that uses the user's mesh in a way that gives a wrong mean, or leaves devices idle."""
+"""Finds a loss that uses the user's mesh where workers lack it, for a wrong mean, or with idle devices."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -7,8 +7,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from jaxdist.adapter.annotations import collect_axes
+from jaxdist.errors import Refused
 from jaxdist.execution.detectors.findings import Finding, TracedStep
 from jaxdist.execution.loss.batch_axes import resize_shapes, select_examples
+from jaxdist.execution.sharding.axis_types import describe_other_mesh
 from jaxdist.execution.sharding.batch_layouts import get_layout
 from jaxdist.execution.sharding.worker_axis import count_slices
 from jaxdist.jaxprs import Jaxpr, JaxprEqn, get_array_type
@@ -30,6 +32,21 @@ class Sum(NamedTuple):
 
     devices: int
     terms: int
+
+
+def check_mesh_of_loss(step: TracedStep) -> None:
+    """Rejects a loss that places arrays on a mesh of the user which the workers do not have."""
+    axes = step.spec.axes
+    if axes.is_written_for_global_batches or axes.user is not None or axes.mesh is None:
+        return
+    for equation in walk_equations(step.trace.program):
+        types = [getattr(x.aval, "sharding", None) for x in (*equation.invars, *equation.outvars)]
+        meshes = [x.mesh for x in types if x is not None and x.mesh.explicit_axes]
+        if get_primitive_name(equation) == "sharding_constraint":
+            meshes.append(getattr(equation.params["sharding"], "mesh", axes.mesh))
+        for mesh in meshes:
+            if mesh.size > 1 and not {*mesh.axis_names} <= {*axes.mesh.axis_names}:
+                raise Refused(describe_other_mesh(mesh.axis_names[0]))
 
 
 def find_sum_within_worker(step: TracedStep) -> Iterator[Finding]:

@@ -118,7 +118,8 @@ def replicated_note(annotated: Annotations) -> str:
         return ""
     return (
         f"the model's sharding annotations name the axes {lacking}, which the mesh does not have: its "
-        "arrays are replicated along them; to split them, give jd.execute the model's mesh as mesh="
+        "arrays are replicated along them; to split them, pass the model's mesh as mesh=, and with "
+        "workers= also their worker_axis="
     )
 
 
