@@ -99,8 +99,10 @@ from .run.predict_scaling import predict_scaling as predict_scaling
 from .run.replay import replay as replay
 from .run.reports.frames import load_history as load_history
 from .run.reports.frames import load_results as load_results
+from .run.start import Start as Start
 from .run.sweeps.compare import compare as compare
 from .run.sweeps.script import sweep as sweep
+from .run.unpack import unpack as unpack
 from .simulation import attacks as attacks
 from .simulation import clock as clock
 from .simulation import faults as faults

@@ -14,6 +14,7 @@ HEADINGS = {
         "docs/start/tutorial": "Tutorial",
         "docs/start/concepts": "",
         "docs/start/flax_walkthrough": "Move a Flax script",
+        "docs/start/porting": "",
         "docs/start/paper_walkthrough": "Compare algorithms for a paper",
         "docs/start/csv_walkthrough": "From a CSV to predictions",
         "examples/README": "",

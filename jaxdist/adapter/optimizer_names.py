@@ -1,4 +1,4 @@
-"""Pairs the arrays of a user's optimizer state with those of the engine's, by their paths.
+"""Pairs the arrays of a user's optimizer state or EMA with those of the engine's, by their paths.
 
 The two may hold the same moments in other containers: an `nnx.State` in place of a module, or a tree that
 lacks the keys above the trained arrays, such as "params".
@@ -69,14 +69,51 @@ def pair_leaves(argument: str, given: PyTree, expected: list[PyTree], model: Par
     ]
     unused = _drop_untrained(places.keys() - {*names}, model)
     if missing or unused:
-        raise Refused(f"{argument} {_describe_difference(missing, unused)}: {FIX}")
+        difference = _describe_difference(missing, unused, "the algorithm's optimizer")
+        raise Refused(f"{argument} {difference}: {FIX}")
 
     for name, leaf in zip(names, wanted, strict=True):
         if name in places:
             _check_array(
-                f"{argument} at {format_path(name)}", leaves[places[name]].value, leaf.value
+                f"{argument} at {format_path(name)}", leaves[places[name]].value, leaf.value, FIX
             )
     return Pairing([*map(places.get, names)], step)
+
+
+def pair_averages(ema: PyTree, model: Params) -> dict[int, Any]:
+    """The floating-point arrays of a user's EMA, by their positions in `list_entries(model)`.
+
+    Args:
+      ema: a model, or only its trained arrays, which may lack the keys that they have in common.
+      model: the split model.
+
+    Raises:
+      Refused: a trained array is missing, or one is left over, or has another shape or kind of dtype.
+    """
+    given = {to_name(entry.path): x for entry, x in list_entries(ema)}
+    entries = list_entries(model)
+    untrained = Role.FROZEN, Role.MUTABLE
+    trained = [to_name(entry.path) for entry, _ in entries if entry.role not in untrained]
+    dropped = max(
+        range(_count_common_keys(trained) + 1),
+        key=lambda count: sum(name[count:] in given for name in trained),
+    )
+    prefix = trained[0][:dropped]
+    given = {(*prefix, *name): x for name, x in given.items()}
+
+    fix = "expected the model, or its trained parameters"
+    missing = [name for name in trained if name not in given]
+    unused = given.keys() - {to_name(path) for entry, _ in entries for path in entry.paths}
+    if missing or unused:
+        raise Refused(f"ema {_describe_difference(missing, sorted(unused), 'the model')}: {fix}")
+
+    arrays = {}
+    for i, (entry, like) in enumerate(entries):
+        name = to_name(entry.path)
+        if name in given and entry.role != Role.FROZEN and jnp.issubdtype(like.dtype, jnp.floating):
+            _check_array(f"ema at {format_path(name)}", given[name], like, fix)
+            arrays[i] = given[name]
+    return arrays
 
 
 def _count_common_keys(names: list[Name]) -> int:
@@ -100,7 +137,7 @@ def _drop_untrained(names: set[Name], model: Params) -> list[Name]:
     return sorted(x for x in names if not any(x[start:] in paths for start in range(len(x))))
 
 
-def _describe_difference(missing: list[Name], unused: list[Name]) -> str:
+def _describe_difference(missing: list[Name], unused: list[Name], owner: str) -> str:
     def list_some(names: list[Name]) -> str:
         more = f" and {len(names) - 2} more" if len(names) > 2 else ""
         return ", ".join(repr(format_path(name)) for name in names[:2]) + more
@@ -109,15 +146,15 @@ def _describe_difference(missing: list[Name], unused: list[Name]) -> str:
     if missing:
         parts.append(f"lacks {list_some(missing)}")
     if unused:
-        parts.append(f"has {list_some(unused)}, which the algorithm's optimizer has not")
+        parts.append(f"has {list_some(unused)}, which {owner} has not")
     return ", and ".join(parts)
 
 
-def _check_array(name: str, x: Any, like: Any) -> None:
+def _check_array(name: str, x: Any, like: Any, fix: str) -> None:
     dtype = x.dtype if hasattr(x, "dtype") else np.asarray(x).dtype
     kinds = jnp.floating, jnp.integer
     is_same_kind = any(jnp.issubdtype(dtype, k) and jnp.issubdtype(like.dtype, k) for k in kinds)
     if np.shape(x) != like.shape or not (is_same_kind or dtype == like.dtype):
         raise Refused(
-            f"{name} is {dtype}{[*np.shape(x)]}, and not {like.dtype}{[*like.shape]}: {FIX}"
+            f"{name} is {dtype}{[*np.shape(x)]}, and not {like.dtype}{[*like.shape]}: {fix}"
         )

@@ -265,6 +265,13 @@ def list_entries(params: Any) -> list[tuple[Entry, Any]]:
     return [(entry, leaf.value) for entry, leaf in zip(flat.entries, flat.leaves, strict=True)]
 
 
+def replace_arrays(params: Any, arrays: Sequence[Any]) -> Any:
+    """A result of `split` with other arrays, in the order of `list_entries`."""
+    if isinstance(params, SplitModel):
+        return params.layout.build(arrays)
+    return flatten(params).structure.merge(arrays)
+
+
 def make_other_views(params: Any) -> Iterator[SplitModel]:
     """The same NNX module, with its trained arrays in the other pytrees for which users write masks."""
     if not isinstance(params, SplitModel):

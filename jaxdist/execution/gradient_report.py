@@ -1,4 +1,4 @@
-"""Optional metrics of a step: gradient norm, finiteness of losses and gradients, learning rate."""
+"""Optional metrics of a step: norms, finiteness of losses and gradients, learning rate."""
 
 from collections.abc import Callable
 from typing import Any
@@ -27,6 +27,12 @@ def norm(grads: PyTree, *, sharded: bool = False) -> jax.Array:
     """The L2 norm over all leaves, float32; `sharded`: each worker holds a shard of the gradient."""
     square = _squared_norm(grads)
     return jnp.sqrt(worker.sum(square) if sharded else square)
+
+
+def measure_parameters(old: PyTree, new: PyTree) -> dict[str, jax.Array]:
+    """The L2 norms of the trained arrays after a step, and of their change in it."""
+    change = jax.tree.map(jnp.subtract, upcast(new), upcast(old))
+    return {"parameter_norm": norm(new), "update_norm": norm(change)}
 
 
 def learning_rate(state: State, *, average: bool) -> dict[str, jax.Array]:

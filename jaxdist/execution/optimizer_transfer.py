@@ -78,6 +78,15 @@ def continue_training(
     return state._replace(step=put_global(np.int32(_read_step(step)), state.step.sharding))
 
 
+def describe_form(opt_state: PyTree) -> PyTree:
+    """The containers, shapes and dtypes of an optimizer's state, without its arrays."""
+    return jax.tree.map(lambda x: jax.ShapeDtypeStruct(np.shape(x), _read_dtype(x)), opt_state)
+
+
+def _read_dtype(x: Any) -> Any:
+    return x.dtype if is_key(x) else jax.numpy.result_type(x)
+
+
 def _read_step(step: Any) -> int:
     value = whole_array(step) if isinstance(step, jax.Array) else np.asarray(step or 0)
     if value.shape or value.dtype.kind not in "iu" or not 0 <= value < 2**31:
@@ -155,8 +164,13 @@ def read_optimizer_state(
     found = dict(zip(pairing.positions, arrays, strict=True))
     found[pairing.step] = state.step if spec.axes.user is None else spec.axes.user.move(state.step)
     return structure.unflatten(
-        _cast_like(found[i], x) if i in found else x for i, x in enumerate(leaves)
+        _cast_like(found[i], x) if i in found else _fill_shape(x) for i, x in enumerate(leaves)
     )
+
+
+def _fill_shape(x: Any) -> Any:
+    """The trainer has no moments of frozen arrays."""
+    return jax.numpy.zeros(x.shape, x.dtype) if isinstance(x, jax.ShapeDtypeStruct) else x
 
 
 def _read_slots(spec: StepSpec, mesh: Mesh, state: State) -> list[PyTree]:

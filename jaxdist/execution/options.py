@@ -76,6 +76,8 @@ class Execution(NamedTuple):
         not shrink below those for 4 GiB. None means what JAX may use of a device, divided among its workers
         and rounded down to a power of two. A run records that, and keeps it when it resumes on devices that
         have as much.
+      parameter_norms: report `parameter_norm`, the L2 norm of a worker's trained arrays after the step, and
+        `update_norm`, that of their change in it. The change includes any exchange, such as an outer step.
     """
 
     accumulate: int = 1
@@ -97,6 +99,7 @@ class Execution(NamedTuple):
     allow: str | Sequence[str] = ()
     master_weights: bool = True
     memory_bytes: int | None = None
+    parameter_norms: bool = False
 
     def make_mesh(
         self,

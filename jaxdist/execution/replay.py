@@ -103,7 +103,7 @@ class Replayer:
         """The first worker whose loss or gradient is not finite; None if there is none."""
         for worker in range(self._spec.workers):
             check_worker(worker, self._spec.workers)
-            with without_nan_checks(), self._on_devices_of_worker(worker) as arguments:
+            with without_nan_checks(), self.enter_worker(worker) as arguments:
                 (loss, _), gradient = self._compute_silently(worker, *arguments)
                 if not _is_finite((loss, gradient)):
                     return worker
@@ -112,7 +112,7 @@ class Replayer:
     def replay(self, worker: int, *, calls_eagerly: bool = True) -> Replay:
         """Computes the loss and the gradient of a worker, and the cause of a NaN in them."""
         check_worker(worker, self._spec.workers)
-        with without_nan_checks(), self._on_devices_of_worker(worker) as (weights, inputs, key):
+        with without_nan_checks(), self.enter_worker(worker) as (weights, inputs, key):
             if calls_eagerly:
                 _call_eagerly(self._spec, weights, inputs, key)
             (loss, aux), gradient = self._compute_silently(worker, weights, inputs, key)
@@ -150,7 +150,7 @@ class Replayer:
         return self._is_spread and inputs.parts is not None and inputs.parts.plan is not None
 
     @contextlib.contextmanager
-    def _on_devices_of_worker(self, worker: int) -> Iterator[tuple[Weights, Inputs, jax.Array]]:
+    def enter_worker(self, worker: int) -> Iterator[tuple[Weights, Inputs, jax.Array]]:
         """Yields the arguments of a worker's loss: on one device, or in the mesh if it has several."""
         with silence_loss():
             trained, inputs, key = self._select(self._state, self._batch, worker)

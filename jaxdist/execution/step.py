@@ -107,12 +107,7 @@ def worker_step(
     key = step_key(spec, state)
     weights, inputs, loss_key, key_masks = prepare_loss(spec, state, batch, key)
     active = find_active(spec, state)
-
-    def differentiate(weights: Weights, inputs: Inputs, key: jax.Array) -> tuple[Any, Gradient]:
-        inputs = passes.add_parts(spec, state, weights, inputs, key, active)
-        return inputs.parts, _compute_gradient(spec, weights, inputs, key, active)
-
-    parts, gradient = _hide_types(spec, differentiate, weights)(weights, inputs, loss_key)
+    parts, gradient = differentiate(spec, state, weights, inputs, loss_key, active)
     inputs = inputs._replace(parts=parts)
     updated = legacy_keys.flip_bits(gradient.updated, key_masks)
     reduced = _reduce_gradient(spec, gradient, batch)
@@ -146,7 +141,7 @@ def worker_step(
         new_state = loss_scaling.adjust_scale(new_state, overflow, active)
     new_state = _update_mutable(spec, state, new_state, updated, active, batch)
 
-    optional_metrics = _optional_metrics(spec, new_state, reduced, scale)
+    optional_metrics = _optional_metrics(spec, state, new_state, reduced, scale)
     optional_metrics = where_active(lambda x: x, optional_metrics, active=active, alone=False)
     finite = _flag_finite(spec, new_state, gradient, reduced, (weights, inputs, loss_key))
     if overflow is not None and not isinstance(finite, tuple):
@@ -194,16 +189,28 @@ def prepare_loss(
     return weights, inputs, loss_key, key_masks
 
 
-def _hide_types(
-    spec: StepSpec, differentiate: Callable[..., Any], weights: Weights
-) -> Callable[..., Any]:
-    """Microbatches need automatic axes, even if the optimizer has the step traced on explicit ones."""
+def differentiate(
+    spec: StepSpec,
+    state: State,
+    weights: Weights,
+    inputs: Inputs,
+    key: jax.Array,
+    active: jax.Array | None,
+) -> tuple[Any, Gradient]:
+    """What this worker's loss knows of the whole batch, and its gradient."""
+
+    def compute(weights: Weights, inputs: Inputs, key: jax.Array) -> tuple[Any, Gradient]:
+        inputs = passes.add_parts(spec, state, weights, inputs, key, active)
+        return inputs.parts, _compute_gradient(spec, weights, inputs, key, active)
+
     if not spec.axes.keeps_types or spec.execution.accumulate == 1:
-        return differentiate
+        return compute(weights, inputs, key)
+    # Microbatches need automatic axes, even if the optimizer has the step traced on explicit ones.
     replicated: Any = PartitionSpec()
     grads = jax.tree.map(lambda x: jax.typeof(x).sharding.spec, weights.trained)
     types = Gradient(*[replicated] * len(Gradient._fields))._replace(grads=grads)
-    return jax.sharding.auto_axes(differentiate, out_sharding=(replicated, types))
+    hidden: Any = jax.sharding.auto_axes(compute, out_sharding=(replicated, types))
+    return hidden(weights, inputs, key)
 
 
 def _withhold(loss: jax.Array) -> jax.Array:
@@ -383,7 +390,7 @@ def _make_objective(
 
 
 def _optional_metrics(
-    spec: StepSpec, new: State, reduced: Reduced, scale: jax.Array | None
+    spec: StepSpec, old: State, new: State, reduced: Reduced, scale: jax.Array | None
 ) -> dict[str, Any]:
     """The optional metrics of a step. They are the same for all workers if the loss is already averaged."""
     execution = spec.execution
@@ -391,6 +398,9 @@ def _optional_metrics(
     metrics = gradient_report.skipped_steps(new, average=average)
     if execution.gradient_norm:
         metrics["gradient_norm"] = gradient_report.norm(reduced.grads, sharded=reduced.is_shard)
+    if execution.parameter_norms:
+        read_params = spec.algorithm.gradient_at
+        metrics |= gradient_report.measure_parameters(read_params(old), read_params(new))
     if execution.learning_rate:
         metrics |= gradient_report.learning_rate(new, average=average)
     if scale is not None:

@@ -16,19 +16,23 @@ from jaxdist.adapter.structure import flattening_once
 from jaxdist.algorithms.base import Algorithm, State
 from jaxdist.algorithms.features.partition import with_frozen
 from jaxdist.data.batches import convert_tensors, repeat_scalars
+from jaxdist.errors import Refused
 from jaxdist.execution import frozen, interrupts, outer_on_host, program
 from jaxdist.execution.checks import arguments as checks
 from jaxdist.execution.checks.same_batches import SameBatches
 from jaxdist.execution.checks.trainer_checks import TrainerChecks
 from jaxdist.execution.dispatcher import Metrics, StepDispatcher
+from jaxdist.execution.ema_transfer import write_ema
 from jaxdist.execution.evaluator import EvaluationResult, Evaluator
 from jaxdist.execution.gradient import Loss
+from jaxdist.execution.gradient_check import compare_gradients
 from jaxdist.execution.loss_scaling import fit_scale
 from jaxdist.execution.model_reader import ModelReader
 from jaxdist.execution.noise_secret import fill_secret
 from jaxdist.execution.optimizer_transfer import (
     Unpacked,
     continue_training,
+    describe_form,
     read_optimizer_state,
 )
 from jaxdist.execution.replay import Replay, Replayer, silence_loss
@@ -97,6 +101,7 @@ class Trainer:
         self._reader = ModelReader(spec, programs)
         self._evaluator = Evaluator(spec, mesh, programs, self._reader)
         self._total_bytes = TotalBytes()
+        self._optimizer_form: PyTree = None  # That of the `opt_state` which `init` was given.
         # The layouts of batches that go to the jitted step as they are, and whether these are on the host.
         self._ready_layouts: dict[Any, bool] = {}
 
@@ -128,11 +133,12 @@ class Trainer:
         share_frozen: bool = False,
         opt_state: PyTree = None,
         step: int | jax.Array | None = None,
+        ema: PyTree = None,
     ) -> State[ModelT]:
         """The initial state for these parameters, which are copied.
 
-        With `opt_state` and `step`, it continues a training of plain optax, or one from `unpack`. All other
-        state of the algorithm, such as an outer momentum, starts from scratch.
+        With `opt_state`, `step` and `ema`, it continues a training of plain optax, or one from `unpack`. All
+        other state of the algorithm, such as an outer momentum, starts from scratch.
 
         Args:
           params: one model, which is any pytree and may be or contain modules of Flax NNX or Equinox, or a
@@ -145,23 +151,32 @@ class Trainer:
             worker begins. Its counts continue the schedules. Moments of frozen arrays are dropped.
           step: the number of steps taken so far, which determines the random keys and the rounds: these end
             at multiples of the period. None means that of an `nnx.Optimizer`, or else 0.
+          ema: the average of the weights from which `jd.averaged` continues: a model, or only its trained
+            arrays. That of model state which it lacks, such as batch statistics, begins at `params`.
 
         Raises:
-          Refused: `opt_state` does not fit the optimizer, or the algorithm has no inner optimizer.
+          Refused: `opt_state` or `ema` does not fit, or the algorithm has no inner optimizer or no EMA.
         """
         model: Any = params
         if is_function(model):
             model = sharded_init.build_or_trace_params(model, self.spec.untrained, self.spec.axes)
         with without_collections(), flattening_once():
             state = fill_secret(self._init_from_scratch(model, share_frozen=share_frozen))
-        if opt_state is None and step is None:
+        if opt_state is None and step is None and ema is None:
             return state
 
-        self._checks.check_close("opt_state and step", (opt_state, step))
+        self._checks.check_close("opt_state, step and ema", (opt_state, step, ema))
         model = jax.eval_shape(self.programs.restart_at, state)
-        return continue_training(
+        state = continue_training(
             self.spec, self.inner_mesh, state, model, opt_state=opt_state, step=step
         )
+        self._optimizer_form = describe_form(opt_state)
+        if ema is None:
+            return state
+        state = write_ema(
+            self.spec, self.inner_mesh, self.programs, self._move_step_back(state), ema
+        )
+        return self._move_step(state)
 
     def _init_from_scratch(self, params: Any, *, share_frozen: bool) -> State:
         self._take_mesh_of(params)
@@ -357,18 +372,39 @@ class Trainer:
             return replayer.replay(worker)
 
     @under_any_mesh
-    def check(self, state: State, batch: PyTree, *, leading: int = 0) -> None:
-        """Checks the batch and the loss from their shapes; compiles and runs nothing.
+    def check(
+        self, state: State, batch: PyTree, *, leading: int = 0, gradient: bool = False
+    ) -> dict[str, float] | Any:
+        """Checks the batch and the loss from their shapes, and on request the gradient against `jax.grad`.
 
-        `step` calls this method. Call it yourself to get an error earlier.
+        `step` makes the first check, which compiles and runs nothing. Call it to get an error earlier.
 
         Args:
           state: the current state; not donated.
-          batch: as for `step`, or its shapes.
+          batch: as for `step`; without `gradient`, its shapes are enough.
           leading: 1 for a batch of `steps`, else 0.
+          gradient: also compute the gradient as the next step would, and by plain `jax.grad` of the loss on
+            the whole batch, and print the error of each leaf. If each worker has a loss of its own, as in
+            DiLoCo, `jax.grad` gets the batch of each, and the means are compared. It needs one process.
+
+        Returns:
+          With `gradient`, the errors by the path of each leaf, relative to its norm; otherwise None.
+
+        Raises:
+          Refused: the batch or the loss is invalid, or plain `jax.grad` has no memory for the whole batch.
         """
+        batch = self._as_arrays(batch, leading)
         with without_collections():
-            self._check_step(state, self._as_arrays(batch, leading), leading)
+            self._check_step(state, batch, leading)
+        if not gradient:
+            return None
+        if leading:
+            raise Refused("gradient=True compares one step; pass one batch, and leave out leading")
+
+        batch = self._placer.put(batch, leading=0, for_step=True)
+        state = self._move_step_back(self._fit_loss_scale(state))
+        with enter_layout(self.spec, batch, leading=0):
+            return compare_gradients(self.spec, self.inner_mesh, self.loss_fn, state, batch)
 
     def _check_step(self, state: State, batch: PyTree, leading: int) -> None:
         self._adopt_layouts(state)
@@ -413,15 +449,18 @@ class Trainer:
 
         Plain optax continues from them, and so does any algorithm with the same inner optimizer:
         `other.init(params, opt_state=opt_state, step=step)`. The models and the moments of the workers are
-        combined as for the readout, but the parameters are those that are trained, and not their EMA. All
-        other state of the algorithm is left behind.
+        combined as for the readout, but the parameters are those that are trained, and their EMA is the
+        readout. All other state of the algorithm is left behind.
 
         Args:
           state: the current state; not donated.
           like: an optimizer state or an `nnx.Optimizer`, or its shapes, whose containers and dtypes the
-            result gets. None means those in which the algorithm has it.
+            result gets. None means those of the `opt_state` that `init` was given, or else those of
+            `optimizer.init` for the model without its frozen and mutable arrays.
         """
         checks.check_state(state)
+        if like is None:
+            like = self._optimizer_form
         params = self.programs.full_restart_at(state)
         self._adopt_layouts(state)
         opt_state = read_optimizer_state(

@@ -35,6 +35,7 @@ from jaxdist.run.early_stopping import Stop, fill_in_metric, get_settings
 from jaxdist.run.evaluation.metric_checks import check_evaluations, directions
 from jaxdist.run.metrics.schedules import check_schedules
 from jaxdist.run.plateau import Plateau
+from jaxdist.run.start import Start
 from jaxdist.run.user_layout import UserLayout
 from jaxdist.run.writers.base import Open
 from jaxdist.run.writers.tensorboard import where_installed
@@ -98,6 +99,7 @@ class Experiment[ModelT = Any]:
       evaluate_workers: whether evaluations also measure the workers' own models, for `NAME/worst_METRIC`.
         False measures only the readout, which is the global or averaged model.
       plateau: lowers the learning rate when the metric of `keep.best` stalls: `jd.Plateau(patience=3)`.
+      start: a training of another program to continue: `jd.Start(params, opt_state, step)`.
       user_layout: set by the run, when it has translated `mesh` and `worker_axis`.
 
     Raises:
@@ -139,6 +141,7 @@ class Experiment[ModelT = Any]:
     privacy: DPSGD | None = None
     evaluate_workers: bool = True
     plateau: Plateau | None = None
+    start: Start | None = field(default=None, repr=False)
     user_layout: UserLayout | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
@@ -152,6 +155,9 @@ class Experiment[ModelT = Any]:
         self._set("seed", check_seed(self.seed, bits=32))
         self._set("callbacks", check_callbacks(self.callbacks))
         check_task(self.task)
+        if self.start is not None:
+            _check_start(self)
+            self._set("task", self.task._replace(init=self.start.get_params))
         _check_workers(self)
         if self.needs_mesh:
             self._set("mesh", any_mesh.find_callers_mesh())
@@ -203,6 +209,19 @@ def check_sites(experiment: Experiment, *, workers: int) -> None:
         workers=workers,
         clock=experiment.execution.clock,
     )
+
+
+def _check_start(experiment: Experiment) -> None:
+    if not isinstance(experiment.start, Start):
+        raise Refused(
+            f"start is a {type(experiment.start).__name__}: expected a jd.Start; write "
+            "start=jd.Start(params, opt_state, step)"
+        )
+    if experiment.joint is not None or experiment.privacy is not None:
+        raise Refused(
+            "start= cannot be combined with joint= or privacy=, whose rounds and budget count from step 0; "
+            "to begin with the weights alone, write task._replace(init=lambda key: params)"
+        )
 
 
 def _check_workers(experiment: Experiment) -> None:

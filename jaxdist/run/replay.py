@@ -20,6 +20,7 @@ from jaxdist.run.experiment import Experiment, fit_to_devices, initializer, trai
 from jaxdist.run.mesh_layout import lay_out, read_workers
 from jaxdist.run.record import run_folder, signatures
 from jaxdist.run.restore import role_migration
+from jaxdist.run.start import make_first_state
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.storage import paths, run_files
 from jaxdist.storage.stored_run import StoredRun
@@ -89,7 +90,8 @@ def replay(
     root = paths.folder(folder)
     record = run_folder.read_record(root, near=config)
     step, worker = _choose_step_and_worker(record, root, step, worker)
-    experiment = fit_to_devices(_read_experiment(root, record, experiment, config, log))
+    experiment = read_experiment(root, record, experiment, config, log, caller="jd.replay")
+    experiment = fit_to_devices(experiment)
     _check_repeatable(experiment, step)
     check_worker(worker, experiment.workers)
 
@@ -163,15 +165,22 @@ def _choose_step_and_worker(
     return check_count("step", step), worker
 
 
-def _read_experiment(
-    folder: Path, record: dict[str, Any], experiment: Any, config: str | None, log: Log
+def read_experiment(
+    folder: Path,
+    record: dict[str, Any],
+    experiment: Any,
+    config: str | None,
+    log: Log,
+    *,
+    caller: str,
 ) -> Experiment:
+    """The experiment of a stored run with its workers: the given one, or else that of its config."""
     spelling = _spell_experiment(folder, record["keywords"])
     if experiment is None:
         if not (record["config"] or config):
             raise Refused(
                 f"{folder} was written by jd.train, and does not hold the code of its experiment; write "
-                f"jd.replay({str(folder)!r}, experiment={spelling})"
+                f"{caller}({str(folder)!r}, experiment={spelling})"
             )
         return _read_config(folder, record, config, log)
     if not isinstance(experiment, Experiment):
@@ -227,7 +236,11 @@ def _train_until(
                 f"{folder} began from another run, and has no checkpoint before this step"
             )
         else:
-            state = trainer.init(initializer(experiment))
+            state = make_first_state(trainer, initializer(experiment), experiment.start)
+    if int(state.step) > last_step:
+        raise Refused(
+            f"step={last_step + 1}: expected one after {int(state.step)}, where the run began"
+        )
 
     for start in range(int(state.step), last_step, PROGRESS_EVERY_STEPS):
         end = min(start + PROGRESS_EVERY_STEPS, last_step)

@@ -92,6 +92,7 @@ POLICIES: dict[Kind, dict[str, Policy]] = {
         "readout": Policy("the readout", (UPGRADED,)),
         "parameters": Policy("the initial parameters", (UPGRADED, UNSEEDED), _other_projections),
         "initial_state": Policy("the initial state of the optimizer", (UPGRADED, UNSEEDED)),
+        "start": Policy("the optimizer state, the step or the EMA of jd.Start"),
         "hyperparameters": Policy("the injected hyperparameters"),
         "batch*": Policy("the first batch"),
         "examples": Policy("the training data"),

@@ -175,6 +175,7 @@ def test_frozen_arrays_need_no_moments(moments):
     trainer = jd.execute(jd.all_reduce(ADAM), frozen_loss, frozen="up")
     state = trainer.init(params, opt_state=given, step=3, share_frozen=True)
     assert_same(trainer.unpack(state, like=given).opt_state, given, atol=0)
+    assert_same(trainer.unpack(state).opt_state, given, atol=0)
     assert_same(trainer.readout(train(trainer, state, 2)), expected)
 
 
@@ -209,7 +210,7 @@ def test_moments_in_16_bits_join_the_master_weights(dtype):
     assert_same(unpacked.params, expected, atol=6e-3)
     assert unpacked.params["up"].dtype == dtype
     assert unpacked.opt_state[0].mu["up"].dtype == jnp.bfloat16
-    assert trainer.unpack(state).opt_state[0].mu["up"].dtype == jnp.float32
+    assert trainer.unpack(state, like=wide[1]).opt_state[0].mu["up"].dtype == jnp.float32
 
 
 @pytest.mark.medium
@@ -236,7 +237,7 @@ def test_an_nnx_optimizer_moves_in_and_out(has_statistics, give):
         for _ in range(2):
             step_module(model, optimizer)
 
-    unpacked = trainer.unpack(state, like=give(optimizer))
+    unpacked = trainer.unpack(state)
     assert unpacked.step == 5
     assert_same(nnx.state(unpacked.params), nnx.state(model), atol=2e-5)
     assert_same(unpacked.opt_state, give(optimizer), atol=2e-5)
@@ -250,7 +251,7 @@ def test_the_moments_of_a_linen_model_may_lack_the_collection():
     opt_state = jax.tree.map(lambda x: x + 1, ADAM.init(variables["params"]))
     trainer = jd.execute(jd.all_reduce(ADAM), loss_fn, mutable="batch_stats")
     state = trainer.init(variables, opt_state=opt_state)
-    assert_same(trainer.unpack(state, like=opt_state).opt_state, opt_state, atol=0)
+    assert_same(trainer.unpack(state).opt_state, opt_state, atol=0)
 
 
 @pytest.mark.parametrize("make_key", [jax.random.key, jax.random.PRNGKey])

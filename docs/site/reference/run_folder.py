@@ -50,6 +50,8 @@ METRICS = {
     "seconds": (EVERY, "The wall time so far, including earlier starts of the run."),
     "bytes_sent": (f"{EVERY}, if known", "The bytes that each worker has sent so far."),
     "gradient_norm": (EVERY, "The L2 norm of the gradient."),
+    "parameter_norm": (f"{EVERY}, with `parameter_norms`", "The L2 norm of the trained weights."),
+    "update_norm": (f"{EVERY}, with `parameter_norms`", "The L2 norm of their change in the step."),
     "learning_rate": (
         f"{EVERY}, if known",
         "Recorded for an optimizer made with `optax.inject_hyperparams`, or through `schedules`.",

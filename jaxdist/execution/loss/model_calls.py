@@ -139,7 +139,7 @@ def wrap_loss(
             call_loss, loss_fn, step=step, takes_any_aux=axes.is_written_for_global_batches
         )
         if not isinstance(params, SplitModel):
-            return _free_name_of_loss(_call(function, params, batch, key))
+            return _free_name_of_loss(call_user_function(function, params, batch, key))
 
         layout = params.layout
         arrays = params.arrays
@@ -148,7 +148,7 @@ def wrap_loss(
         _, _, mutable = params.parts()
         if not holders and jax.tree.leaves(mutable):  # Its updates must come back in a dict.
             function = partial(function, takes_any_aux=False)
-        result = _call(function, model, batch, key)
+        result = call_user_function(function, model, batch, key)
         if not (isinstance(result, tuple) and result and isinstance(result[-1], Mapping)):
             return result
 
@@ -266,7 +266,7 @@ def on_split_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> 
     """Converts a function of a model into one of the split model, which is merged in evaluation mode."""
 
     def call_with_model(params: Params, *args: Any) -> Any:
-        return _call(function, to_evaluate(params), *args)
+        return call_user_function(function, to_evaluate(params), *args)
 
     @wraps(function)
     def call(params: Params, *args: Any) -> Any:
@@ -275,7 +275,8 @@ def on_split_model(function: Callable[..., Any], axes: WorkerAxes = NO_AXES) -> 
     return call
 
 
-def _call(function: Callable[..., Any], model: Any, *args: Any) -> Any:
+def call_user_function(function: Callable[..., Any], model: Any, *args: Any) -> Any:
+    """Calls a function with a merged model, which may name axes that the mesh lacks."""
     with annotations.restrict_axis_rules(), manual_axes.patch_libraries():
         return function(annotations.drop_foreign_constraints(model), *args)
 

@@ -81,7 +81,7 @@ def replay_batches(
     # The user was told of the changes during the run, and the fingerprint has the batch of step 0.
     entries = [*stored.changes, *list_entries(stored.record, DOUBTS)]
     step = max([1, *(entry["step"] for entry in entries)])
-    if stored.init_from:  # The earlier steps belong to another run.
+    if stored.init_from or experiment.start:  # The earlier steps belong to another training.
         step = max(step, min(map(int, digests), default=0))
     deadline = time.monotonic() + (MAX_REPLAY_SECONDS if is_finished else MAX_RESUME_SECONDS)
 

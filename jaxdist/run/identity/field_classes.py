@@ -31,6 +31,7 @@ FIELD_CLASSES = {
     "peak_flops": Kind.MONITORING,
     "callbacks": Kind.MONITORING,
     "evaluate_workers": Kind.MONITORING,
+    "start": Kind.RESULT,
     "plateau": Kind.RESULT,
     "execution.accumulate": Kind.EXECUTION,
     "execution.compute_dtype": Kind.RESULT,
@@ -45,6 +46,7 @@ FIELD_CLASSES = {
     "execution.bucket_bytes": Kind.EXECUTION,
     "execution.finite": Kind.MONITORING,
     "execution.gradient_norm": Kind.MONITORING,
+    "execution.parameter_norms": Kind.MONITORING,
     "execution.learning_rate": Kind.MONITORING,
     "execution.metrics": Kind.MONITORING,
     "execution.spread_examples": Kind.EXECUTION,
@@ -85,7 +87,7 @@ FIELD_CLASSES = {
     "privacy.total_epsilon": Kind.EXECUTION,
 }
 # These fields are made of functions, so the fingerprint compares them.
-FINGERPRINTED = "algorithm", "task", "stop"
+FINGERPRINTED = "algorithm", "task", "stop", "start"
 # A run has translated these fields into `workers` and `execution.model_axes`.
 TRANSLATED = "worker_axis", "mesh", "user_layout"
 # These monitoring fields determine what a stopping criterion or a plateau sees.

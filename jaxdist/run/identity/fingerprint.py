@@ -22,6 +22,7 @@ class Fingerprint(TypedDict, total=False):
       versions: those of the libraries, the backend, and `digests.FORMAT`.
       chip: the kind of the devices.
       parameters: the norm and four projections of the initial parameters, or the digest of their jaxpr.
+      start: the digest of the optimizer state, the step and the EMA of `Experiment.start`; empty without it.
       stream: the digest of the user's code that makes the batches.
       stop: the digest of the stopping criterion.
       early_stopping: its metric, its patience and its `min_delta`.
@@ -59,6 +60,7 @@ class Fingerprint(TypedDict, total=False):
     versions: dict[str, Any]
     chip: str
     parameters: str | list[float]
+    start: str
     stream: str
     stop: str
     early_stopping: list[Any]

@@ -12,6 +12,7 @@ from typing import Any, cast
 import jax
 import numpy as np
 
+from jaxdist.adapter.leaves import is_static, list_leaves
 from jaxdist.adapter.split_model import split
 from jaxdist.data.global_streams import unwrap_stream
 from jaxdist.data.process_local import ProcessLocal
@@ -25,6 +26,7 @@ from jaxdist.run.identity.fingerprint import SAMPLED_ONLY, Fingerprint
 from jaxdist.run.identity.sketches import sketch_tree
 from jaxdist.run.identity.step_fingerprint import trace_step
 from jaxdist.run.record.as_json import as_json
+from jaxdist.run.start import Start
 from jaxdist.storage import file_versions
 from jaxdist.tasks import evaluation as evaluation_module
 from jaxdist.tasks.base import Task
@@ -43,6 +45,7 @@ def make_fingerprint(config: Config, checked: Checked) -> Fingerprint:
         "versions": digests.collect_versions(),
         "chip": jax.local_devices()[0].device_kind,
         "parameters": _identify_parameters(task, checked.initial),
+        "start": _digest_start(experiment.start),
         "stream": _digest_stream_code(task.stream),
         "stop": digests.digest_function(config.stop),
         "evaluations": _digest_evaluations(task, checked),
@@ -96,6 +99,14 @@ def _identify_parameters(task: Task, initial: PyTree | TracedParams) -> str | li
     if isinstance(initial, TracedParams):
         return digests.digest_program(initial.program)
     return project_arrays(jax.tree.leaves(split(initial, task.untrained)))
+
+
+def _digest_start(start: Start | None) -> str:
+    """The digest of what a run takes over from another training besides its parameters."""
+    if start is None:
+        return ""
+    leaves = list_leaves(start._replace(params=None))
+    return digests.digest_texts(digests.digest_array(x.value) for x in leaves if not is_static(x))
 
 
 def project_arrays(arrays: Iterable[Any]) -> list[float]:

@@ -19,6 +19,7 @@ from jaxdist.run.evaluation.evaluate import evaluator_of
 from jaxdist.run.experiment import Experiment
 from jaxdist.run.metrics import packed_metrics, worker_metrics
 from jaxdist.run.plateau import Plateau
+from jaxdist.run.start import make_first_state
 from jaxdist.run.state import saved_state
 from jaxdist.run.state.best_checkpoint import find_last_evaluation_change
 from jaxdist.storage.metric_records import (
@@ -95,7 +96,7 @@ def _take_steps(
 ) -> Iterator[tuple[int, Record]]:
     trainer = checked.trainer
     stream = experiment.task.stream
-    state = trainer.init(checked.initial, share_frozen=True)
+    state = make_first_state(trainer, checked.initial, experiment.start)
     reductions = _find_reductions(experiment.plateau, recorded)
     for step in range(len(recorded)):
         if step in reductions:

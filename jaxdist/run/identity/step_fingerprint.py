@@ -192,7 +192,7 @@ def _trace_with_stand_in(
     spec = checked.trainer.spec
     mesh = state_sharding.default_mesh(spec.workers, jax.devices()[:devices])
     execution = spec.execution._replace(
-        finite=False, gradient_norm=False, learning_rate=False, sharding=None
+        finite=False, gradient_norm=False, parameter_norms=False, learning_rate=False, sharding=None
     )
     features = spec.algorithm.features._replace(shard_shared=None)
     spec = spec._replace(

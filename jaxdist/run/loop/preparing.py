@@ -219,7 +219,12 @@ def prepare(
         initial = InitialState(inherited_state, step, Sums(began=step), "other run")
     else:
         make = compiled.init if compiled else None
-        initial = restore_or_init(context, trainer, checked.initial, make, resume=resume)
+        initial = restore_or_init(
+            context, trainer, checked.initial, make, resume=resume, start=experiment.start
+        )
+        if initial.origin == "other run":
+            _check_steps_left(initial.step, experiment.steps)
+            origin = f"continuing the training of jd.Start from step {initial.step}"
     initial = _apply_new_hyperparameters(initial, start.stored, comparison, context.log)
     config = _mark_other_base_model(config, context, checked, initial)
     config = _inherit_best_metric(config, context, initial)
@@ -265,6 +270,14 @@ def prepare(
             model_checksum=evaluator.checksum_readout(run.state, has_all_steps=True)
         )
     return run
+
+
+def _check_steps_left(first_step: int, steps: int) -> None:
+    if first_step >= steps:
+        raise Refused(
+            f"jd.Start is at step {first_step}, and the run has steps={steps}, which include those taken so "
+            f"far; for {steps} more write steps={first_step + steps}"
+        )
 
 
 def _warn_of_changes(run: PreparedRun, comparison: Comparison) -> None:

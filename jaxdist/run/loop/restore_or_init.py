@@ -12,6 +12,7 @@ from jaxdist.execution.trainer import Trainer
 from jaxdist.processes.context import RunContext
 from jaxdist.run import memory
 from jaxdist.run.restore import role_migration
+from jaxdist.run.start import Start, make_first_state
 from jaxdist.storage import metric_records
 from jaxdist.storage.metric_records import Sums
 from jaxdist.type_aliases import Resume
@@ -44,6 +45,7 @@ def restore_or_init(
     make: Callable[[Any], Any] | None,
     *,
     resume: Resume,
+    start: Start | None = None,
 ) -> InitialState:
     """Restores the newest intact checkpoint of a run, or else makes the initial state.
 
@@ -55,6 +57,7 @@ def restore_or_init(
         means `trainer.init`, which is only called if there is no checkpoint.
       resume: `"must"` rejects a folder without a checkpoint, `"never"` a folder with one. `"overwrite"`
         reads none.
+      start: the training that the initial state continues; there is no `make` then.
 
     Raises:
       Refused: because of `resume`, or no checkpoint is intact, or the newest one holds the state of another
@@ -89,8 +92,10 @@ def restore_or_init(
 
     if restored is None:
         if make is None:
-            state = trainer.init(initial, share_frozen=True)
-        return InitialState(state, 0, metric_records.NOTHING)
+            state = make_first_state(trainer, initial, start)
+        if start is None:
+            return InitialState(state, 0, metric_records.NOTHING)
+        return InitialState(state, int(state.step), Sums(began=int(state.step)), "other run")
 
     step = int(restored.state.step)
     if step != restored.step:

@@ -105,6 +105,8 @@ def _describe_slow_average(run: PreparedRun) -> str:
     """A warning if the initial weights are still a large part of an EMA when the run ends."""
     decay = run.experiment.algorithm.features.decay
     steps = run.experiment.steps
+    if run.experiment.start is not None:  # Its weights are trained.
+        return ""
     if decay is None or callable(decay) or decay**steps <= LARGEST_INITIAL_SHARE:
         return ""
     return (

@@ -27,7 +27,7 @@ from jaxdist.type_aliases import PyTree
 from jaxdist.utils.per_array import summarize_each
 
 # These describe the update of a worker, and are no means over its examples.
-OF_UPDATE = ("gradient_norm", "learning_rate", "skipped_steps")
+OF_UPDATE = ("gradient_norm", "parameter_norm", "update_norm", "learning_rate", "skipped_steps")
 FIXES = (
     "check the data of this step, use a smaller learning rate, or skip such steps: "
     "optax.apply_if_finite(optimizer, 5)"

@@ -14,8 +14,7 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from jaxdist.adapter.filling import make_key, match_arrays
 from jaxdist.adapter.leaves import Name, to_name
 from jaxdist.adapter.nnx_modules import is_kind
-from jaxdist.adapter.split_model import SplitModel, list_entries
-from jaxdist.adapter.structure import flatten
+from jaxdist.adapter.split_model import list_entries, replace_arrays
 from jaxdist.algorithms.base import State
 from jaxdist.checkpoint import step_folders
 from jaxdist.errors import NoRoom, Refused
@@ -279,9 +278,7 @@ def _init_from_arrays(
 
     # This tells the trainer the types of the parameters on explicit mesh axes.
     trainer.abstract_state(initializer(config.experiment))
-    if isinstance(new, SplitModel):
-        return trainer.init(new.layout.build(arrays))
-    return trainer.init(flatten(new).structure.merge(arrays))
+    return trainer.init(replace_arrays(new, arrays))
 
 
 def _match_random_streams(

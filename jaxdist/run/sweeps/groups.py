@@ -81,6 +81,8 @@ def why_not_grouped(experiment: Experiment) -> str:
         return "some parameters are personal"
     if experiment.plateau is not None:
         return "the config sets plateau"
+    if experiment.start is not None:
+        return "the config sets start"
     if experiment.callbacks:
         return "the config sets callbacks"
     if experiment.profile is not None:

@@ -130,7 +130,7 @@ ROWS = {
     "readout_period waits_for_server round_steps aggregate shard_shared is_site is_builtin": "",
     "allow reproducible overlap compiler_options bucket_bytes memory_bytes steps_per_call resident": "",
     "finite gradient_norm learning_rate metrics evaluate_every report_every writers schedules profile": "",
-    "peak_flops callbacks evaluate_workers": "",
+    "peak_flops callbacks evaluate_workers parameter_norms start": "",
     "save_every keep stop plateau is_always_open": "",
 }
 

@@ -6,6 +6,7 @@ import functools
 import shutil
 from pathlib import Path
 
+import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
@@ -65,6 +66,7 @@ HARMLESS = {
     "execution.bucket_bytes": 1,
     "execution.finite": True,
     "execution.gradient_norm": True,
+    "execution.parameter_norms": True,
     "execution.learning_rate": True,
     "execution.metrics": "workers",
     "execution.spread_examples": True,
@@ -92,6 +94,7 @@ NOTICED = {
     "seed": (1, "seed was 0 and is 1"),
     "stop": (jd.early_stopping("test/error", patience=1), "stop"),
     "plateau": (jd.Plateau(patience=1), "plateau was None"),
+    "start": (jd.Start(make_task().init(jax.random.key(0)), step=1), "jd.Start"),
     "execution.compute_dtype": (jnp.bfloat16, "compute_dtype was None and is 'bfloat16'"),
     "execution.clock": (jd.clock.speeds([1.0, 3.0]), "clock"),
     "execution.network": (jd.network.PRESETS["tpu_v4_ici"], "network was None"),
