@@ -137,9 +137,7 @@ def test_any_model_looks_up_tokens_in_a_table_that_is_split_on_two_axes(spec, wo
 @pytest.mark.medium
 def test_the_rows_of_a_split_table_reach_their_examples_without_being_gathered():
     def loss(table, tokens):
-        return jnp.sum(
-            jnp.sin(jax.lax.with_sharding_constraint(table[tokens], P("fsdp", None, "model")))
-        )
+        return jnp.sum(jnp.sin(jax.lax.with_sharding_constraint(table[tokens], P("fsdp", "model"))))
 
     trainer = jd.execute(
         jd.local_sgd(optax.sgd(0.1), period=2),
