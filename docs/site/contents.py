@@ -21,6 +21,9 @@ HEADINGS = {
     },
     "Training": {
         "docs/training/models": "",
+        "docs/training/optimizers": "",
+        "docs/training/mixed_precision": "",
+        "docs/training/accumulation": "",
         "docs/training/several_networks": "",
         "docs/training/own_loop": "",
         "docs/training/data": "",
@@ -81,6 +84,8 @@ HEADINGS = {
         "docs/reference/privacy_reference": "",
         "docs/reference/resuming": "",
         "docs/reference/combining": "",
+        "docs/reference/custom_compressors": "",
+        "docs/reference/compatibility": "",
         "docs/reference/migrating": "Migrating",
         "docs/reference/troubleshooting": "",
         "docs/reference/upgrading_jax": "",

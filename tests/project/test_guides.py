@@ -38,6 +38,7 @@ GUIDES = [page for part in PARTS for page in contents.HEADINGS[part] if page not
 GUIDES += [
     "docs/reference/migrating",
     "docs/reference/combining",
+    "docs/reference/custom_compressors",
     "docs/reference/limits",
 ]  # Reference pages with programs.
 # tests/processes/test_two_sites.py runs the config of this one.
@@ -49,9 +50,9 @@ RECIPES = {
     "non-IID": ("training/data", "split.dirichlet("),
     "differential privacy": ("algorithms/federated", "jd.privacy.gaussian_noise("),
     "Byzantine": ("algorithms/federated", "jd.byzantine("),
-    "mixed precision": ("training/models", "compute_dtype=jnp.bfloat16"),
-    "gradient accumulation": ("training/models", "accumulate="),
-    "gradient clipping": ("training/models", "clip_by_global_norm("),
+    "mixed precision": ("training/mixed_precision", "compute_dtype=jnp.bfloat16"),
+    "gradient accumulation": ("training/accumulation", "accumulate="),
+    "gradient clipping": ("training/optimizers", "clip_by_global_norm("),
     "ZeRO": ("scale/sharding", "jd.sharded_all_reduce("),
     "FSDP": ("scale/sharding", '("fsdp",)'),
     "tensor parallelism": ("scale/sharding", 'P(None, "model")'),

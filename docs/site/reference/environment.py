@@ -49,7 +49,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "to `false` for [sites with a local folder](site_reference.md#several-sites-on-one-gpu), and for "
         "`--use-accelerators` on a host whose GPUs are in use.",
         "JAX_DEFAULT_MATMUL_PRECISION": "`highest` computes float32 products [in full "
-        "precision](../training/models.md#float32-on-gpus-and-tpus) on accelerators.",
+        "precision](../training/mixed_precision.md#float32-on-gpus-and-tpus) on accelerators.",
         "NPROC": "The number of XLA threads on the CPU. Unless it is set, jaxdist divides the cores among "
         "the processes of a host, with at least two threads per device if a process simulates several.",
         "JAX_COMPILATION_CACHE_DIR JAX_ENABLE_COMPILATION_CACHE": "A run keeps its compiled programs in its "
