@@ -425,8 +425,12 @@ def _fitted(
             features.append(feature)
         different = max(x.get("different", 0) for x in summaries)
         if different > (most := len(feature.texts) if feature else 0) and different > MANY:
-            kept = f"only the {most} most frequent ones count" if most else "it is left out"
-            notes.append(f"{name} has too many different texts: {kept}")
+            if most:
+                notes.append(
+                    f"{name} has {different:,} texts, of which the {most} most frequent count"
+                )
+            else:
+                notes.append(f"{name} has too many different texts: it is left out")
     if not features:
         raise Refused(
             "no column besides the label differs between rows: expected one or more with five training rows"

@@ -14,15 +14,18 @@ from jaxdist.tasks.tables.concealment import FEWEST
 # These words end names such as "PassengerId", and the first also begins "id_client".
 ID_WORDS = {"id", "uuid", "guid"}
 # These end "customer_no" and "RowNumber", but also "node_number", which is a count.
-NUMBER_WORDS = {"key", "no", "nr", "number"}
+NUMBER_WORDS = {"key", "nbr", "no", "nr", "number"}
 WHOLE_NAMES = {"idx", "rowid", "userid", "customerid", "patientid", "mrn"}
 WHOLE_NAMES |= {"client", "customer", "individual", "participant", "patient", "person", "user"}
-DOUBTFUL_NAMES = {"index", "row", "subject"}
+WHOLE_NAMES |= {"eid", "patid", "ptid", "seqn", "subjid", "usubjid"}  # as in medical studies
+DOUBTFUL_NAMES = {"case", "index", "pid", "rid", "row", "subject"}
 WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Za-z][a-z]*|\d+")
 # Fewer rows may well have a different year or age each.
 FEWEST_COUNTED_ROWS = 100
 # A value with fewer rows than this, on average, may be a person with some visits.
 ROWS_OF_CATEGORY = 20
+# Measurements that are this far apart rarely repeat by chance.
+SPARSE_GAP = 100
 
 
 def find_identifiers(
@@ -63,6 +66,8 @@ def is_identifier(name: str, cells: Cells) -> bool | None:
     [False, True, None]
     >>> is_identifier("Kunde", Cells("number", 1000 + np.arange(200.0)))
     True
+    >>> [is_identifier("Fall", Cells("number", step * ages.values)) for step in (1237, 1000)]
+    [None, False]
     """
     if cells.kind not in ("number", "text"):
         return False
@@ -83,7 +88,15 @@ def is_identifier(name: str, cells: Cells) -> bool | None:
     is_dense = distinct[-1] - distinct[0] < 2 * len(values)
     if is_unique and is_dense and len(values) >= FEWEST_COUNTED_ROWS:
         return True
-    return None if by_name is None and has_few_rows else False
+    is_suspect = by_name is None or _repeats_arbitrary_numbers(distinct, counts)
+    return None if is_suspect and has_few_rows else False
+
+
+def _repeats_arbitrary_numbers(distinct: np.ndarray, counts: np.ndarray) -> bool:
+    """Whether nearly all rows repeat a number, although these are neither close together nor round."""
+    is_sparse = np.median(np.diff(distinct)) > SPARSE_GAP
+    is_round = np.mean(distinct % 5 == 0) > 0.5
+    return is_sparse and not is_round and counts[counts > 1].sum() > 0.9 * counts.sum()
 
 
 def _names_identifier(name: str) -> bool | None:

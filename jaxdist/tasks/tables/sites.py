@@ -200,11 +200,6 @@ def _compare_scales(every: Mapping[int, Any], label: str) -> Iterator[tuple[str,
         for name, column in summary["columns"].items():
             columns.setdefault(name, {})[site] = column
 
-    for site, own in labels.items():
-        others = [x for other, x in labels.items() if other != site]
-        if others and not any(_overlap(own, x) for x in others):
-            yield label, f"the labels of site {site} do not overlap with the others"
-            break
     for name, each in columns.items():
         numbers = {site: x for site, x in each.items() if x["kind"] == "number"}
         sizes = sorted((math.hypot(x["mean"], _deviation(x)), site) for site, x in numbers.items())
@@ -213,6 +208,15 @@ def _compare_scales(every: Mapping[int, Any], label: str) -> Iterator[tuple[str,
             (least, small_site), (most, large_site) = sizes[0], sizes[-1]
             factor = f"{most / least:,.0f} times as large"
             yield name, f"{name} is about {factor} at site {large_site} as at site {small_site}"
+            continue
+
+        # An input that is constant at each site describes the sites, and is no measurement.
+        varying = {site: x for site, x in numbers.items() if x["squares"] or name == label}
+        for site, own in varying.items():
+            others = [x for other, x in varying.items() if other != site]
+            if others and not any(_overlap(own, x) for x in others):
+                yield name, f"the values of {name} at site {site} do not overlap with the others"
+                break
 
 
 def _overlap(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:

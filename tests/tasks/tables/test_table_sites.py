@@ -118,7 +118,8 @@ def test_the_summary_of_a_site_that_was_killed_is_ignored(tmp_path):
     ("columns", "words"),
     [
         ({"age": (12 * AGES[1]).tolist()}, "age is about 12 times as large at site 1 as at site 0"),
-        ({"cost": (AGES[1] + 200.5).tolist()}, "the labels of site 0 do not overlap"),
+        ({"cost": (AGES[1] + 200.5).tolist()}, "cost at site 0 do not overlap"),
+        ({"age": (1.8 * AGES[1] + 132.5).tolist()}, "age at site 0 do not overlap"),
     ],
 )
 def test_other_units_are_rejected_unless_they_are_meant(tmp_path, columns, words):
