@@ -42,7 +42,7 @@ SCRIPTS = (
     *("link_rates", "site_recipes", "unequal_jobs", "elastic", "soak", "soak_sites"),
     *("private_chats", "private_risks", "private_traffic"),
     *("flamby", "handcrafted_dp", "nanogpt", "niid_bench", "relaysgd", "spectral_gap"),
-    *("sharding", "bucketing", "serial_tokenizing", "slow_process", "text_reading"),
+    *("sharding", "bucketing", "serial_tokenizing", "slow_process", "text_reading", "dpo_step"),
 )
 
 
