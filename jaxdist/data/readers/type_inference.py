@@ -230,6 +230,16 @@ def as_names(cells: Cells) -> Cells:
     return cells._replace(texts=[text.removesuffix(".0") for text in cells.texts])
 
 
+def join_names(columns: Sequence[Cells]) -> Cells:
+    """Joins the same column of several tables, as names."""
+    texts: list[str] = []
+    codes = []
+    for cells in map(as_names, columns):
+        codes.append(np.where(cells.values < 0, -1, cells.values + len(texts)))
+        texts += cells.texts
+    return from_texts(texts, np.concatenate(codes))
+
+
 def mark_missing(cells: Cells, marks: Collection[str]) -> Cells:
     """Marks cells as missing if their text or number is one of `marks`."""
     read = [numeral(mark) for mark in marks if mark[-1:].isdecimal()]

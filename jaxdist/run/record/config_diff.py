@@ -1,6 +1,7 @@
 """Tells whether two texts of a config or of a module differ in more than comments and layout."""
 
 import ast
+import contextlib
 import hashlib
 import itertools
 from importlib.util import decode_source
@@ -23,20 +24,36 @@ def is_same_source(then: str, now: str) -> bool:
 
 
 def describe_difference(then: str, now: str) -> str:
-    """Describes the first line in which two texts differ.
+    """Describes the first line in which two texts differ, which is one of code if that has changed.
 
-    >>> describe_difference("a = 1\\nb = 2\\n", "a = 1\\nb = 3\\n")
-    "line 2: 'b = 2' then, 'b = 3' now"
+    >>> describe_difference("'Old.'\\nb = 2\\n", "'New.'\\n# More.\\nb = 3\\n")
+    "line 3: 'b = 2' then, 'b = 3' now"
     """
-    then = conceal_text(then)
-    now = conceal_text(now)
-    pairs = itertools.zip_longest(then.splitlines(), now.splitlines(), fillvalue="")
-    for number, (old, new) in enumerate(pairs, start=1):
+    number_lines = _number_lines if is_same_source(then, now) else _number_code_lines
+    old_lines = number_lines(conceal_text(then))
+    new_lines = number_lines(conceal_text(now))
+    pairs = itertools.zip_longest(old_lines, new_lines, fillvalue=(0, ""))
+    for (old_number, old), (number, new) in pairs:
         if old != new:
             column = [x == y for x, y in itertools.zip_longest(old, new)].index(False)
             excerpt = slice(0, 80) if column < 70 else slice(column - 40, column + 40)
-            return f"line {number}: {old[excerpt]!r} then, {new[excerpt]!r} now"
+            return f"line {number or old_number}: {old[excerpt]!r} then, {new[excerpt]!r} now"
     return "the ends of its lines"
+
+
+def _number_lines(text: str) -> list[tuple[int, str]]:
+    return list(enumerate(text.splitlines(), start=1))
+
+
+def _number_code_lines(text: str) -> list[tuple[int, str]]:
+    """The lines with their numbers, other than empty ones, comments and docstrings."""
+    prose: set[int] = set()
+    with contextlib.suppress(SyntaxError, ValueError, RecursionError, MemoryError):
+        for node in ast.walk(ast.parse(_remove_byte_order_mark(text))):
+            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+                prose.update(range(node.lineno, (node.end_lineno or 0) + 1))
+    lines = _number_lines(text)
+    return [(n, x) for n, x in lines if n not in prose and x.strip()[:1] not in ("", "#")]
 
 
 def compute_checksums(file: bytes) -> str:

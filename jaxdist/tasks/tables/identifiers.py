@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from jaxdist.data.readers.cells import Cells
-from jaxdist.data.readers.sheet import finder
-from jaxdist.data.readers.type_inference import MANY
+from jaxdist.data.readers.sheet import Sheet, finder
+from jaxdist.data.readers.type_inference import MANY, join_names
 from jaxdist.errors import Refused
 from jaxdist.tasks.tables.concealment import FEWEST
 
@@ -56,6 +56,31 @@ def find_identifiers(
         f"{', '.join(doubtful)} may identify rows or persons, whose labels a model would learn by heart, so "
         f"that its test score is too good; write {fixes}"
     )
+
+
+def read_dropped_identifiers(sheets: Sequence[Sheet], drop: Sequence[str]) -> list[Cells]:
+    """The dropped columns that are identifiers and repeat, or else those that may be such."""
+    certain = []
+    doubtful = []
+    for name in drop:
+        spellings = [finder(sheet.columns)(name) for sheet in sheets]
+        if None in spellings:
+            continue
+        cells = join_names([x.columns[str(y)] for x, y in zip(sheets, spellings, strict=True)])
+        if len(cells.texts) <= MANY or not has_repeats(cells):
+            continue
+        verdict = is_identifier(name, cells)
+        if verdict:
+            certain.append(cells)
+        elif verdict is None or _names_identifier(name) is None:
+            doubtful.append(cells)
+    return certain or doubtful
+
+
+def has_repeats(cells: Cells) -> bool:
+    """Whether several rows have the same value."""
+    values = cells.values[~cells.missing()]
+    return len(np.unique(values)) < len(values)
 
 
 def is_identifier(name: str, cells: Cells) -> bool | None:

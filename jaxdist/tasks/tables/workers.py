@@ -12,7 +12,7 @@ from jaxdist.data.readers.cells import Cells, from_texts
 from jaxdist.data.readers.data_folders import PLAIN_FOLDERS
 from jaxdist.data.readers.file_search import list_names
 from jaxdist.data.readers.sheet import Sheet, finder, no_column
-from jaxdist.data.readers.type_inference import MANY, as_names
+from jaxdist.data.readers.type_inference import MANY, as_names, join_names
 from jaxdist.data.split_names import TEST, VALIDATION
 from jaxdist.errors import Refused
 from jaxdist.utils.result_warnings import warn
@@ -49,17 +49,16 @@ def without_branches(sheets: Sequence[Sheet], by: str) -> tuple[list[Sheet], Cel
         return [*sheets], from_texts(
             stems, np.repeat(np.arange(len(sheets)), [x.rows for x in sheets])
         )
-    texts, codes, rest = [], [], []
+    columns = []
+    rest = []
     for sheet, name in zip(sheets, names, strict=True):
         if name is None:
             raise Refused(no_column(sheet.name, [by], [*sheet.columns]))
-        cells = as_names(sheet.columns[name])
-        codes.append(np.where(cells.values < 0, -1, cells.values + len(texts)))
-        limits.check(limits.WORKERS, len(cells.texts), f"the column {by} of {sheet.name}")
-        texts += cells.texts
+        columns.append(as_names(sheet.columns[name]))
+        limits.check(limits.WORKERS, len(columns[-1].texts), f"the column {by} of {sheet.name}")
         kept = {other: x for other, x in sheet.columns.items() if other != name}
         rest.append(sheet._replace(columns=kept))
-    return rest, from_texts(texts, np.concatenate(codes))
+    return rest, join_names(columns)
 
 
 def _name_workers(sheets: Sequence[Sheet]) -> list[str]:

@@ -111,7 +111,8 @@ def test_a_named_config_is_run_unless_the_folder_holds_it(evil, finished, capsys
     code, out, err = shell(capsys, "eval", folder, "--config", config)
     assert code == 0, err
     assert "since" in out
-    assert "the config has changed as a program, line 1: " in out
+    assert "the config has changed as a program, line " in out
+    assert '"""' not in out.partition("as a program")[2].splitlines()[0], "a docstring is no cause"
     inside = folder / "inside.py"
     shutil.copy(config, inside)
     (place / "outside.py").symlink_to(inside)

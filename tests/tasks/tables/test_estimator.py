@@ -197,10 +197,13 @@ def test_many_texts_with_many_rows_each_need_nothing():
     assert jd.tasks.table(rows, label="y").example.shape[-1] == 25
 
 
-def test_the_visits_of_a_patient_are_on_one_side():
+@pytest.mark.parametrize(
+    ("name", "is_dropped"), [("patient_id", False), ("patient_id", True), ("subject", True)]
+)
+def test_the_visits_of_a_patient_are_on_one_side(name, is_dropped):
     patients = np.arange(200) // 4
-    rows = {"patient_id": patients, "height": patients + 0.5, "visit": np.arange(200) % 4}
-    task = jd.tasks.table(rows | {"ill": patients % 2}, label="ill")
+    rows = {name: patients, "height": patients + 0.5, "visit": np.arange(200) % 4}
+    task = jd.tasks.table(rows | {"ill": patients % 2}, label="ill", drop=[name] * is_dropped)
     (trained,) = task.stream.shards
     assert set(np.bincount(patients[trained])) == {0, 4}
 
