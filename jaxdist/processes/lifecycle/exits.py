@@ -5,6 +5,7 @@ in JAX's shutdown, while they wait for it in their next collective, for minutes.
 """
 
 import contextlib
+import functools
 import json
 import os
 import sys
@@ -14,6 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NoReturn
 
+from jaxdist.errors import SitesMissing
 from jaxdist.processes.lifecycle import protocol, tracebacks
 from jaxdist.storage import paths
 from jaxdist.utils import error_texts
@@ -66,6 +68,20 @@ def exit_on_error(
         exit_code = code(error) or default_code
         rank, _ = process()
         _report_and_exit(error, code=exit_code, process=rank, at=now(), folder=folder)
+
+
+def restart_if_sites_are_missing() -> None:
+    """Makes a script that has waited in vain for other sites exit with the code that asks for a restart."""
+    if getattr(sys.excepthook, "func", None) is not _show_and_exit:
+        sys.excepthook = functools.partial(_show_and_exit, sys.excepthook)
+
+
+def _show_and_exit(
+    show: Callable[..., object], kind: type[BaseException], error: BaseException, frames: Any
+) -> None:
+    show(kind, error, frames)
+    if isinstance(error, SitesMissing) and not hasattr(sys, "ps1"):
+        sys.exit(protocol.RESTART)
 
 
 def _is_parser_exit(system_exit: SystemExit) -> bool:

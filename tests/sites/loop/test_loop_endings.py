@@ -199,6 +199,24 @@ def test_statistics_among_the_weights_have_to_be_declared(tmp_path):
         site.join((START, statistics))
 
 
+ALONE = """
+import sys, jax.numpy as jnp, optax, jaxdist as jd
+joint = jd.Joint(sys.argv[1], site=0, sites=2, deadline_seconds=0)
+site = jd.Site(joint, jd.diloco(optax.identity(), optax.sgd(0.5), period=1), steps=2)
+site.sync(site.join(jnp.zeros(2)) + 1)
+"""
+
+
+@pytest.mark.medium
+@pytest.mark.processes
+@pytest.mark.fresh_interpreter
+def test_a_script_that_waits_in_vain_asks_for_a_restart(tmp_path):
+    command = [sys.executable, "-c", ALONE, tmp_path]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert result.returncode == 75, result.stderr
+    assert "site 1 did not come" in result.stderr
+
+
 UNCLOSED = """
 import sys, jax.numpy as jnp, optax, jaxdist as jd
 algorithm = jd.streaming_diloco(optax.identity(), optax.sgd(0.5), period=4, fragments=1, delay=2)
