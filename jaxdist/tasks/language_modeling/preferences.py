@@ -89,7 +89,7 @@ def read_pair(record: Mapping[str, Any], named: Sequence[str], *, joins_texts: b
         x: list_objects(fields, x) for x in (*prompts, *answers) if holds_messages(fields.get(x))
     }
     columns = (*prompts, *answers)
-    prompt = fields[prompts[0]] if prompts else ""
+    prompt: Any = fields[prompts[0]] if prompts else ""
     are_texts = all(isinstance(x, str) for x in (prompt, *map(fields.get, answers)))
     if are_texts and not joins_texts and all(_is_transcript(prompt, fields[x]) for x in answers):
         fields |= {name: _parse_transcript(prompt + fields[name]) for name in answers}

@@ -121,7 +121,8 @@ def _repeats_arbitrary_numbers(distinct: np.ndarray, counts: np.ndarray) -> bool
     """Whether nearly all rows repeat a number, although these are neither close together nor round."""
     is_sparse = np.median(np.diff(distinct)) > SPARSE_GAP
     is_round = np.mean(distinct % 5 == 0) > 0.5
-    return is_sparse and not is_round and counts[counts > 1].sum() > 0.9 * counts.sum()
+    repeated_rows = counts[counts > 1].sum()
+    return bool(is_sparse and not is_round and repeated_rows > 0.9 * counts.sum())
 
 
 def _names_identifier(name: str) -> bool | None:
