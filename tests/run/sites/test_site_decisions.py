@@ -305,6 +305,7 @@ def test_the_security_page_lists_all_that_the_sites_of_a_table_write(tmp_path, m
         (ROOT / "docs/reference/site_reference.md")
         .read_text()
         .partition("## The files that a site writes")[2]
+        .partition("\n## ")[0]
     )
     rows = [
         [re.findall("`(.+?)`", cell) for cell in row.split("|")[1:3]] for row in page.splitlines()

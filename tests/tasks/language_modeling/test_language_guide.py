@@ -107,6 +107,7 @@ def test_two_sites_with_their_own_chats_end_with_one_model(folder):
     assert_exported("runs/north")
 
 
+@pytest.mark.essential
 @pytest.mark.processes
 def test_two_sites_learn_the_preferences_of_both(folder, capsys):
     page = (ROOT / "docs/training/preferences.md").read_text("utf-8")
