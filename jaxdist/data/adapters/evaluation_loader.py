@@ -39,9 +39,13 @@ def make_batches(loader: Any) -> Callable[[], Iterator[PyTree]]:
         _check_whole_data_set(loader)
         loader = _copy_with_short_batch(_copy_without_shuffling(loader))
         if not loader.num_workers:
-            is_random = cache(partial(_is_random, loader))
-            return lambda: _read_seeded(loader) if is_random() else _read_batches(loader)
+            # The check for an overlap finds the loader among the arguments of this partial.
+            return partial(_read_repeatably, loader, is_random=cache(partial(_is_random, loader)))
     return partial(_read_batches, loader)
+
+
+def _read_repeatably(loader: Any, *, is_random: Callable[[], bool]) -> Iterator[PyTree]:
+    yield from _read_seeded(loader) if is_random() else _read_batches(loader)
 
 
 def _is_random(loader: Any) -> bool:
