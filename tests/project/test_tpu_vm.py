@@ -108,7 +108,9 @@ def on_the_page():
 def assert_fine_tunes_on_two_slices(commands, job):
     """These calls of gcloud run the command of the guide on all hosts, after they have its data and extra."""
     guide = (
-        (runs.ROOT / "docs/training/language_models.md").read_text().split("## Two TPU slices")[1]
+        (runs.ROOT / "docs/reference/multi_host_reference.md")
+        .read_text()
+        .split("## Two TPU slices")[1]
     )
     guide = guide.replace("\\\n", "")
     config, *options = re.search(r"^jaxdist train (.*) --workdir", guide, re.M)[1].split()
