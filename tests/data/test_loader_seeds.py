@@ -1,6 +1,7 @@
 """A DataLoader needs no generator, repeats its augmentations, and gets a warning if a batch is incomplete."""
 
 import random
+import threading
 
 import numpy as np
 import pytest
@@ -151,12 +152,35 @@ def test_an_evaluation_without_processes_draws_the_same_numbers_in_every_pass(to
     np.testing.assert_array_equal(np.ravel(list(batches())), first)
 
 
-def test_an_evaluation_may_draw_numbers_that_change_nothing(torch):
-    def always_flip(rows):
-        return np.flip(rows) if torch.rand(1) < 1 else np.array(rows)
+def test_a_loader_that_draws_only_in_a_later_batch_is_seeded_too(torch):
+    def collate(rows):
+        return np.array(rows) + (random.random() if rows[0] else 0.0)
 
-    loader = torch.utils.data.DataLoader(range(4), 2, collate_fn=always_flip)
-    np.testing.assert_array_equal(list(jd.tasks.evaluation.batched(loader)()), [[1, 0], [3, 2]])
+    loader = torch.utils.data.DataLoader(range(8), 4, collate_fn=collate)
+    assert read_steps(loader, [0, 1])[4:] == read_steps(loader, [1])
+
+    batches = jd.tasks.evaluation.batched(loader)
+    np.testing.assert_array_equal(list(batches()), list(batches()))
+
+
+def test_an_evaluation_does_not_change_the_order_that_a_global_seed_gives_the_training(torch):
+    def make_stream():
+        torch.manual_seed(1)
+        return jd.data.from_torch(torch.utils.data.DataLoader(range(16), 16, shuffle=True))
+
+    def load_training_batch_meanwhile(rows):
+        prefetcher.start()
+        prefetcher.join(0.1)
+        return np.array(rows)
+
+    expected = make_stream().batch(0)
+    stream = make_stream()
+    loaded = []
+    prefetcher = threading.Thread(target=lambda: loaded.append(stream.batch(0)))
+    loader = torch.utils.data.DataLoader(range(2), 2, collate_fn=load_training_batch_meanwhile)
+    list(jd.tasks.evaluation.batched(loader)())
+    prefetcher.join()
+    np.testing.assert_array_equal(loaded[0], expected)
 
 
 def test_an_evaluation_keeps_the_rest_of_an_iterable_data_set(torch):

@@ -4,13 +4,12 @@ import copy
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import jax
 
 from jaxdist.data.adapters import loader_processes
-from jaxdist.data.adapters.reading import fingerprint
 from jaxdist.data.adapters.source_stream import arrays
 from jaxdist.data.parallel import global_generators
 from jaxdist.errors import Refused
@@ -40,23 +39,8 @@ def make_batches(loader: Any) -> Callable[[], Iterator[PyTree]]:
         loader = _copy_with_short_batch(_copy_without_shuffling(loader))
         if not loader.num_workers:
             # The check for an overlap finds the loader among the arguments of this partial.
-            return partial(_read_repeatably, loader, is_random=cache(partial(_is_random, loader)))
+            return partial(_read_seeded, loader)
     return partial(_read_batches, loader)
-
-
-def _read_repeatably(loader: Any, *, is_random: Callable[[], bool]) -> Iterator[PyTree]:
-    yield from _read_seeded(loader) if is_random() else _read_batches(loader)
-
-
-def _is_random(loader: Any) -> bool:
-    """Whether the first batch draws random numbers, and differs when it is read again."""
-
-    def digest_first_batch() -> Any:
-        return fingerprint([*itertools.islice(_read_batches(loader), 1)], name=NAME)
-
-    states = global_generators.read_generator_states()
-    digest = digest_first_batch()
-    return global_generators.read_generator_states() != states and digest_first_batch() != digest
 
 
 def _read_seeded(loader: Any) -> Iterator[PyTree]:

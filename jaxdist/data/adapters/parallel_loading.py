@@ -85,7 +85,8 @@ class RequestDataset:
 class SerialReader:
     """As `ParallelReader`, for a loader without processes.
 
-    All threads share the global generators, so they are seeded only for a data set that draws from them.
+    Seeding takes longer than loading a row of a tensor, so it begins with the first batch that draws from the
+    global generators. That batch is loaded again, and the earlier ones depend on no seed.
     """
 
     def __init__(
@@ -94,21 +95,18 @@ class SerialReader:
         self._sampler = RequestSampler(indices, seed)
         self._dataset = RequestDataset(loader.dataset, loader.collate_fn)
         self._load = load
-        self._is_random: bool | None = None
+        self._has_drawn = False
 
     def __call__(self, step: int, share: Share | None = None) -> Any:
         """Returns the batch of a step, or a share of its rows."""
         request = self._sampler.make_request(step, share)
-        if self._is_random is None:
-            with keep_global_generators():
+        with keep_global_generators():
+            if not self._has_drawn:
                 states = read_generator_states()
                 batch = self._load(request.indices)
-                self._is_random = read_generator_states() != states
-            if not self._is_random:
-                return batch
-        if not self._is_random:
-            return self._load(request.indices)
-        with keep_global_generators():
+                if read_generator_states() == states:
+                    return batch
+                self._has_drawn = True
             return self._dataset[request]
 
     def close(self) -> None:

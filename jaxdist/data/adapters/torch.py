@@ -14,6 +14,7 @@ from jaxdist.data.adapters import loader_checks, loader_processes
 from jaxdist.data.adapters.parallel_loading import ParallelReader, SerialReader
 from jaxdist.data.adapters.reading import Reader, epochs
 from jaxdist.data.adapters.source_stream import Indexed, Read, SourceStream, list_sources
+from jaxdist.data.parallel.global_generators import iterate_undisturbed
 from jaxdist.data.randomness import generator
 from jaxdist.errors import Refused
 
@@ -176,7 +177,7 @@ def _read_in_order(
         loader = loader_processes.copy_loader(loader)
 
     def open_epoch(epoch: int) -> Iterator[Any]:
-        batches = loader_processes.iterate(loader)
+        batches = iterate_undisturbed(partial(loader_processes.iterate, loader))
         return batches if epoch else loader_checks.check_sharding(batches, loader, name=NAME)
 
     open_epochs = partial(epochs, open_epoch, name=NAME)
@@ -195,7 +196,8 @@ def _read_with_global_generator(loader: Any) -> Reader:
             first_states.append(torch.get_rng_state())
         # Persistent processes draw a seed only when they start, so each pass needs new ones.
         duplicate = loader_processes.copy_loader(loader)
-        return epochs(lambda epoch: loader_processes.iterate(duplicate), name=NAME)
+        open_batches = partial(loader_processes.iterate, duplicate)
+        return epochs(lambda epoch: iterate_undisturbed(open_batches), name=NAME)
 
     cause = (
         "this DataLoader draws from PyTorch's global generator, so it repeats its batches only after the "

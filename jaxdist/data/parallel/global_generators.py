@@ -4,7 +4,7 @@ import contextlib
 import random
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 
@@ -22,6 +22,19 @@ def keep_global_generators() -> Iterator[None]:
         if torch is not None:
             stack.callback(torch.default_generator.set_state, torch.default_generator.get_state())
         yield
+
+
+def iterate_undisturbed[T](open_batches: Callable[[], Iterator[T]]) -> Iterator[T]:
+    """Reads batches that draw from the user's generators, only while no other thread has seeded those."""
+    with _lock:
+        batches = open_batches()
+    while True:
+        with _lock:
+            try:
+                batch = next(batches)
+            except StopIteration:
+                return
+        yield batch
 
 
 def read_generator_states() -> tuple[object, ...]:
