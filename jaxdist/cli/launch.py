@@ -86,7 +86,8 @@ def run(
       on_event: a program with its arguments to run at each event; it gets JAXDIST_EVENT (failed, restart,
         waiting, left_out, stopped, done), JAXDIST_CAUSE, JAXDIST_STEP and JAXDIST_RUN
       slices: with --topology or --on tpu-vm: the number of TPU slices (default: 1)
-      volume: with --on gke-jobset: mount a PersistentVolumeClaim, as CLAIM:/PATH or CLAIM:/PATH:ro
+      volume: with --on gke-jobset: mount a PersistentVolumeClaim, as CLAIM:/PATH or CLAIM:/PATH:ro; write
+        none for a script that saves to a bucket
       service_account: with --on gke-jobset: the Kubernetes service account of the pods
       env: with --on gke-jobset or tpu-vm: an environment variable, as NAME=VALUE
       secret: with --on gke-jobset: a Kubernetes secret whose keys become environment variables

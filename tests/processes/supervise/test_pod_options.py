@@ -24,18 +24,9 @@ def expanded(text):
 
 
 def test_kubernetes_expands_nothing_in_the_command_and_the_variables(capsys):
-    command = [
-        "python",
-        "gs://b",
-        "$(JAX_PROCESS_ID)",
-        "$$",
-        "$$(A)",
-        "$$$(A) $A ${A}",
-        "a=$",
-        "$(\n",
-    ]
+    command = ["python", "$(JAX_PROCESS_ID)", "$$", "$$(A)", "$$$(A) $A ${A}", "a=$", "$(\n"]
     options = [word for i, text in enumerate(command) for word in ("--env", f"V{i}={text}")]
-    (container,) = launched(capsys, *options, command=command)[0]["containers"]
+    (container,) = launched(capsys, "--volume", "none", *options, command=command)[0]["containers"]
     assert [*map(expanded, container["command"])] == command
     assert [expanded(x["value"]) for x in container["env"] if x["name"][0] == "V"] == command
 
@@ -103,5 +94,6 @@ def test_a_token_in_a_variable_is_rejected_and_not_shown(capsys, variable):
 @pytest.mark.parametrize("scheduler", ["gke-jobset", "tpu-vm"])
 def test_the_files_for_mutual_tls_reach_the_hosts(capsys, scheduler):
     options = "--on", scheduler, "--dry-run", "--env", "JAX_MTLS_KEY_FILE=/tls/own.key"
-    assert main.main(["launch", *options, "--", "python", "a.py", "gs://b/run"]) == 0
+    command = "train", "a.py", "--workdir", "gs://b/run"
+    assert main.main(["launch", *options, "--", *command]) == 0
     assert re.search("JAX_MTLS_KEY_FILE.*?/tls/own.key", capsys.readouterr().out, re.DOTALL)

@@ -401,16 +401,17 @@ def test_resources_that_a_scheduler_would_misread_are_rejected(capsys, options, 
 
 def test_the_pods_of_a_script_need_a_volume_or_a_bucket(capsys):
     script = ["python", "train.py"]
-    for options in ([], ["--volume", "data:/data:ro"]):
+    for options in ([], ["--volume", "data:/data:ro"], ["--env", "DATA=gs://bucket/inputs"]):
         line = refused(capsys, "--on", "gke-jobset", "--dry-run", *options, command=script)
         assert "pods lose their files" in line
-    for options in (["--volume", "data:/data"], ["--env", "WORKDIR=gs://bucket/run"]):
-        assert pod_of(printed(capsys, "--on", "gke-jobset", *options, command=script))
+    for volume in ("data:/data", "none"):
+        pod = pod_of(printed(capsys, "--on", "gke-jobset", "--volume", volume, command=script))
+        assert ("volumes" in pod) == (volume != "none")
 
 
 def test_every_site_runs_a_script_as_it_is_and_restarts_it_only_on_request(capsys, tmp_path):
     script = ["python", "a b.py", "--workdir", "gs://bucket/run", "--resume", "never"]
-    text = printed(capsys, "--on", "gke-jobset", command=script)
+    text = printed(capsys, "--on", "gke-jobset", "--volume", "none", command=script)
     assert pod_of(text)["containers"][0]["command"] == script
     assert json.loads(text)["spec"]["failurePolicy"]["maxRestarts"] == 0
     inside = shlex.split(printed(capsys, "--on", "tpu-vm", command=script))[-1]

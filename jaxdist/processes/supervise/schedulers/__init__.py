@@ -20,6 +20,7 @@ from jaxdist.processes.supervise.elastic import world_sizes
 from jaxdist.processes.supervise.schedulers import gke_jobset, pod_options, slurm, tpu_vm
 from jaxdist.processes.supervise.schedulers.job import FINAL as FINAL
 from jaxdist.processes.supervise.schedulers.job import (
+    NO_VOLUME,
     JobSpec,
     check_forms,
     count_hosts,
@@ -67,7 +68,7 @@ def render_script(scheduler: str, command: Sequence[str], user_options: Mapping[
     _check_job(scheduler, job, user_options)
     script = SCHEDULERS[scheduler].render_script(command, job)
     if scheduler == "gke-jobset" and children.is_script(command):
-        _check_script_can_save(command, job)
+        _check_script_can_save(user_options.get("volume", ()))
     elif scheduler == "gke-jobset":
         _check_workdir_of_pods(find_option(command, "--workdir"), job.volume)
     return script
@@ -78,6 +79,7 @@ def _make_job(user_options: Mapping[str, Any]) -> JobSpec:
     job = JobSpec(
         **{name: value for name, value in user_options.items() if name in JobSpec._fields}
     )
+    job = job._replace(volume=tuple(x for x in job.volume if x != NO_VOLUME))
     if job.min or job.max:
         if "processes" in user_options:
             raise Refused(
@@ -173,12 +175,12 @@ def list_remarks(
     yield f"to submit it: {shlex.join(arguments)} | {SCHEDULERS[scheduler].SUBMIT}"
 
 
-def _check_script_can_save(command: Sequence[str], job: JobSpec) -> None:
-    has_volume = any(not volume.endswith(":ro") for volume in job.volume)
-    if not has_volume and not any("://" in word for word in [*command, *job.env]):
+def _check_script_can_save(volumes: Sequence[str]) -> None:
+    """Only the author of a script knows where it saves."""
+    if all(volume.endswith(":ro") for volume in volumes):
         raise Refused(
-            "pods lose their files when they end, and this script has no other place: write --volume "
-            "CLAIM:/PATH, or name its bucket in an argument or with --env WORKDIR=gs://BUCKET/run"
+            "pods lose their files when they end: mount the script's folder with --volume CLAIM:/PATH, or "
+            f"write --volume {NO_VOLUME} if it saves to a bucket"
         )
 
 

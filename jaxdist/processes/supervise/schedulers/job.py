@@ -17,6 +17,7 @@ PORT = 1234  # The port of the coordinator. Each pod has its own ports, so any n
 FINAL = tuple(code for code in protocol.REFUSED if code != protocol.NOT_FINITE)
 CHIPS = (4, 2, 1)  # The possible numbers of chips per host, the largest first.
 MAX_NAME_LENGTH = 40
+NO_VOLUME = "none"  # As a volume, it declares that a script keeps its results elsewhere.
 OBJECT_NAME = r"[a-z\d]([a-z\d-]*[a-z\d])?(\.[a-z\d]([a-z\d-]*[a-z\d])?)*"  # in Kubernetes
 # For each option: a pattern for its text, what is expected, and an example. No option that goes into a shell
 # script may have a line break.
@@ -31,7 +32,7 @@ FORMS = {
     "partition": (r"[\w.,+-]+", "a name, or several with commas", "gpu"),
     "account": (r"[\w.@+-]+", "a name", "my-lab"),
     "volume": (
-        rf"{OBJECT_NAME}:/[^:/][^:]*(:ro)?",
+        rf"{OBJECT_NAME}:/[^:/][^:]*(:ro)?|{NO_VOLUME}",
         "a PersistentVolumeClaim, an absolute path and optionally ro",
         "my-claim:/data",
     ),
