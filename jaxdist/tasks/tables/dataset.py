@@ -33,7 +33,7 @@ from jaxdist.tasks.tables.concealment import (
     may_be_personal,
 )
 from jaxdist.tasks.tables.held_out_rows import hold_out_rows
-from jaxdist.tasks.tables.identifiers import find_identifiers, has_repeats, read_dropped_identifiers
+from jaxdist.tasks.tables.identifiers import find_identifiers, has_repeats, read_named_identifiers
 from jaxdist.tasks.tables.joined import (
     Joined,
     common_kinds,
@@ -141,7 +141,7 @@ def load(
         sheets, branches = without_branches(sheets, by)
     elif site is not None:
         branches = from_texts([site], np.zeros(sum(sheet.rows for sheet in sheets), int))
-    dropped = read_dropped_identifiers(sheets, options.drop)
+    whole_sheets = sheets
     sheets = with_names_of_first(sheets, drop=options.drop)
     name = finder(sheets[0].columns)(label)
     if name is None:
@@ -170,7 +170,8 @@ def load(
         )
     persons = [inputs[column] for column in identifiers]
     if not any(map(has_repeats, persons)):
-        persons = dropped
+        declared = [x for x in (*with_coded.categories, *options.numbers) if finder(inputs)(x)]
+        persons = read_named_identifiers(whole_sheets, options.drop, declared)
     strata = strata_of(cells)
     if held_out is None:
         used = [x for column, x in inputs.items() if column not in identifiers]

@@ -58,11 +58,13 @@ def find_identifiers(
     )
 
 
-def read_dropped_identifiers(sheets: Sequence[Sheet], drop: Sequence[str]) -> list[Cells]:
-    """The dropped columns that are identifiers and repeat, or else those that may be such."""
+def read_named_identifiers(
+    sheets: Sequence[Sheet], drop: Sequence[str], inputs: Sequence[str]
+) -> list[Cells]:
+    """The dropped or declared columns that are identifiers and repeat, or else dropped ones that may be."""
     certain = []
     doubtful = []
-    for name in drop:
+    for name in [*drop, *inputs]:
         spellings = [finder(sheet.columns)(name) for sheet in sheets]
         if None in spellings:
             continue
@@ -72,7 +74,7 @@ def read_dropped_identifiers(sheets: Sequence[Sheet], drop: Sequence[str]) -> li
         verdict = is_identifier(name, cells)
         if verdict:
             certain.append(cells)
-        elif verdict is None or _names_identifier(name) is None:
+        elif name in drop and (verdict is None or _names_identifier(name) is None):
             doubtful.append(cells)
     return certain or doubtful
 

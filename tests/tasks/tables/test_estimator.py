@@ -198,14 +198,16 @@ def test_many_texts_with_many_rows_each_need_nothing():
 
 
 @pytest.mark.parametrize(
-    ("name", "is_dropped"), [("patient_id", False), ("patient_id", True), ("subject", True)]
+    ("name", "option"),
+    [("patient_id", x) for x in (None, "drop", "numbers", "categories")] + [("subject", "drop")],
 )
-def test_the_visits_of_a_patient_are_on_one_side(name, is_dropped):
-    patients = np.arange(200) // 4
-    rows = {name: patients, "height": patients + 0.5, "visit": np.arange(200) % 4}
-    task = jd.tasks.table(rows | {"ill": patients % 2}, label="ill", drop=[name] * is_dropped)
+def test_the_visits_of_a_patient_are_on_one_side(name, option):
+    patients = np.arange(200) // 5
+    rows = {name: patients, "height": patients + 0.5, "visit": np.arange(200) % 5}
+    options = {option: [name]} if option else {}
+    task = jd.tasks.table(rows | {"ill": patients % 2}, label="ill", **options)
     (trained,) = task.stream.shards
-    assert set(np.bincount(patients[trained])) == {0, 4}
+    assert set(np.bincount(patients[trained])) == {0, 5}
 
 
 @pytest.mark.parametrize("training", ["train.csv", "loans.csv"])
