@@ -11,7 +11,9 @@ from jaxdist.dp_sgd.budget import Budget
 from jaxdist.dp_sgd.ledger import Entries, Entry, Ledger, count_ledger_steps, merge_entries, read
 from jaxdist.dp_sgd.settings import DPSGD, NO_LEDGER
 from jaxdist.errors import Refused
+from jaxdist.run.config.config_file import Config
 from jaxdist.run.loop.preparing import PreparedRun
+from jaxdist.run.privacy import own_limits
 from jaxdist.run.sites import protocol_setup
 from jaxdist.sites.folder import agreement, transport
 from jaxdist.sites.protocol import retirement
@@ -48,7 +50,7 @@ def _check_without_ledger(settings: DPSGD, joint: Joint | None) -> None:
     )
 
 
-def add_unnamed_ledgers(
+def _add_unnamed_ledgers(
     stored: Ledger | None, joint: Joint | None, checkpoint_extra: Mapping[str, Any]
 ) -> Ledger | None:
     """Adds what a site has spent up to release 0.8.0, which counted in the user's state folder."""
@@ -78,13 +80,17 @@ def as_extra(budget: Budget, path: Path | None) -> dict[str, Any]:
 
 
 def merge_checkpoint(
-    checkpoint_extra: Mapping[str, Any], settings: DPSGD, path: Path | None, stored: Ledger | None
+    config: Config, checkpoint_extra: Mapping[str, Any], path: Path | None, stored: Ledger | None
 ) -> tuple[str, Ledger, Entries]:
     """The name of the training, its ledger, and the steps that the state of a checkpoint has seen.
 
     Raises:
-      Refused: the ledger has another delta, or lacks steps that are known to have been released.
+      Refused: the ledger has another delta, or lacks steps that are known to have been released, or the
+        training would exceed a limit that the site has chosen.
     """
+    settings = config.experiment.privacy
+    assert settings is not None
+    stored = _add_unnamed_ledgers(stored, config.experiment.joint, checkpoint_extra)
     ledger = stored if stored and stored.entries else Ledger(settings.epsilon, settings.delta, {})
     ledger = ledger._replace(total_epsilon=settings.total_epsilon or ledger.total_epsilon)
 
@@ -111,14 +117,14 @@ def merge_checkpoint(
             f"delta={settings.delta:g}, but the earlier steps were counted for {other_delta:g}; write "
             f"delta={other_delta:g}"
         )
-    return training, ledger, seen
+    return training, own_limits.choose_limits(config, ledger, stored), seen
 
 
 def merge_run(
-    run: PreparedRun, settings: DPSGD, path: Path | None, stored: Ledger | None
+    run: PreparedRun, path: Path | None, stored: Ledger | None
 ) -> tuple[str, Ledger, Entries]:
     """`merge_checkpoint` for a run, whose ledger must also count all that its site has sent."""
-    training, ledger, seen = merge_checkpoint(run.extra, settings, path, stored)
+    training, ledger, seen = merge_checkpoint(run.config, run.extra, path, stored)
     joint = run.experiment.joint
     if joint is not None:
         shared = agreement.open_folder(joint.root, read_keys(joint))

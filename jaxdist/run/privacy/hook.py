@@ -141,11 +141,7 @@ class PrivacyHook:
     def _plan(self, run: PreparedRun) -> list[Any]:
         """The first four fields of the `Budget`, as JSON for the other processes."""
         stored = self._ledger_file.ledger if self._ledger_file else None
-        stored = earlier_steps.add_unnamed_ledgers(stored, self._experiment.joint, run.extra)
-        training, spent, seen = earlier_steps.merge_run(
-            run, self._settings, self._ledger_path, stored
-        )
-        spent = own_limits.choose_limits(run.config, spent, stored)
+        training, spent, seen = earlier_steps.merge_run(run, self._ledger_path, stored)
         step = run.first_step
         joint = self._experiment.joint
         if joint is not None and joint.continue_at is not None:

@@ -8,7 +8,7 @@ from jaxdist.dp_sgd.libraries import jax_privacy
 from jaxdist.errors import Refused
 from jaxdist.run.config.config_file import Config
 from jaxdist.run.config.flag_names import as_flags
-from jaxdist.run.privacy import earlier_steps, own_limits, planning
+from jaxdist.run.privacy import earlier_steps, planning
 from jaxdist.run.state.saved_state import CHECKPOINTS
 from jaxdist.sites.settings import Joint, find_earlier_folder
 from jaxdist.storage import manifest
@@ -33,9 +33,7 @@ def preview_statement(config: Config, folder: Path | None) -> str:
 
     path = earlier_steps.find_ledger_path(experiment.privacy, joint, folder)
     stored = ledger.read(path) if path else None
-    stored = earlier_steps.add_unnamed_ledgers(stored, joint, extra)
-    training, spent, seen = earlier_steps.merge_checkpoint(extra, experiment.privacy, path, stored)
-    spent = own_limits.choose_limits(config, spent, stored)
+    training, spent, seen = earlier_steps.merge_checkpoint(config, extra, path, stored)
     # A site does not repeat the steps that it has sent, unless a continuation has undone them.
     if joint is not None and joint.continue_at is None:
         step = max(step, ledger.count_ledger_steps(spent.entries, training).total())
