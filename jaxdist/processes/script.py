@@ -1,21 +1,12 @@
 """What a user's script needs to run in several processes: `initialize` and `print_once`."""
 
-import os
-import sys
-import time
-from collections.abc import Callable
-from functools import partial
-from types import TracebackType
-from typing import Any, NoReturn
+from typing import Any
 
 import jax
 
-from jaxdist.errors import Refused, SitesMissing
+from jaxdist.errors import Refused
 from jaxdist.processes import coordinator, threads
 from jaxdist.processes.lifecycle import environment, exits, protocol
-from jaxdist.utils import terminal
-
-ROOT_CAUSE_SECONDS = 1.0
 
 
 def initialize() -> None:
@@ -45,7 +36,7 @@ def initialize() -> None:
         return
 
     if coordinator.join():
-        sys.excepthook = partial(_exit_after_error, sys.excepthook)
+        exits.choose_exit_code_of_script(has_peers=True)
     else:
         variable = _find_ignored_cluster_variable()
         if variable:
@@ -92,29 +83,3 @@ def _find_ignored_cluster_variable() -> str:
     if coordinator.is_connected():
         return ""
     return environment.find_cluster_variable()
-
-
-def _exit_after_error(
-    previous_hook: Callable[..., object],
-    kind: type[BaseException],
-    error: BaseException,
-    traceback: TracebackType | None,
-) -> NoReturn:
-    if exits.is_runtime_failure(error):
-        # Often the cause is another lost process, and the supervisor should name that one.
-        time.sleep(ROOT_CAUSE_SECONDS)
-    previous_hook(kind, error, traceback)
-
-    if isinstance(error, KeyboardInterrupt):
-        _flush_and_exit(protocol.INTERRUPTED)
-    if isinstance(error, SitesMissing):
-        _flush_and_exit(protocol.RESTART)
-    if isinstance(error, Refused):
-        _flush_and_exit(protocol.REFUSAL)
-    _flush_and_exit(protocol.FAILED)
-
-
-def _flush_and_exit(code: int) -> NoReturn:
-    terminal.flush(sys.stdout)
-    terminal.flush(sys.stderr)
-    os._exit(code)

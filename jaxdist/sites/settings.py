@@ -10,7 +10,6 @@ from jaxdist.compress import Compressor, Feedback
 from jaxdist.compress.base import check_compressor
 from jaxdist.errors import Refused
 from jaxdist.processes import gpu_memory
-from jaxdist.processes.lifecycle import exits
 from jaxdist.sites import key_files, sealing
 from jaxdist.storage import paths
 from jaxdist.topology import Topology
@@ -166,7 +165,6 @@ class Joint:
         # Sites with a local folder may be on one machine. When they begin to train, JAX has taken its memory.
         if self.sites > 1 and "://" not in str(self.folder):
             gpu_memory.allocate_on_demand()
-        exits.restart_if_sites_are_missing()
 
     def _check_folder_and_site(self) -> None:
         if not isinstance(self.folder, str | os.PathLike) or not str(self.folder):

@@ -13,17 +13,24 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import TracebackType
 from typing import Any, NoReturn
 
-from jaxdist.errors import SitesMissing
+from jaxdist.errors import Refused, SitesMissing
 from jaxdist.processes.lifecycle import protocol, tracebacks
 from jaxdist.storage import paths
-from jaxdist.utils import error_texts
+from jaxdist.utils import error_texts, terminal
 
 # Compared by name, because this package does not import JAX.
 RUNTIME_ERRORS = ("JaxRuntimeError", "XlaRuntimeError")
 PARSER_PACKAGES = ("tyro", "argparse")
 REPORT_SECONDS = 1.0  # The time that process 0 leaves the others to report a refusal.
+ROOT_CAUSE_SECONDS = 1.0
+SCRIPT_CODES = (
+    (KeyboardInterrupt, protocol.INTERRUPTED),
+    (SitesMissing, protocol.RESTART),
+    (Refused, protocol.REFUSAL),
+)
 
 # The error of a process, as it is stored for the supervisor and in error.json; see `_report_and_exit`.
 ErrorReport = dict[str, Any]
@@ -70,18 +77,39 @@ def exit_on_error(
         _report_and_exit(error, code=exit_code, process=rank, at=now(), folder=folder)
 
 
-def restart_if_sites_are_missing() -> None:
-    """Makes a script that has waited in vain for other sites exit with the code that asks for a restart."""
-    if getattr(sys.excepthook, "func", None) is not _show_and_exit:
-        sys.excepthook = functools.partial(_show_and_exit, sys.excepthook)
+def choose_exit_code_of_script(*, has_peers: bool) -> None:
+    """From now on, an exception that a script does not catch ends it with the exit code of that error."""
+    if getattr(sys.excepthook, "func", None) is not _exit_after_error:
+        sys.excepthook = functools.partial(_exit_after_error, sys.excepthook, has_peers=has_peers)
 
 
-def _show_and_exit(
-    show: Callable[..., object], kind: type[BaseException], error: BaseException, frames: Any
+def raise_in_script(error: Refused) -> NoReturn:
+    """Raises an error. If a site has waited in vain, a script that does not catch it asks for a restart."""
+    if isinstance(error, SitesMissing):
+        choose_exit_code_of_script(has_peers=False)
+    raise error
+
+
+def _exit_after_error(
+    show: Callable[..., object],
+    kind: type[BaseException],
+    error: BaseException,
+    frames: TracebackType | None,
+    *,
+    has_peers: bool,
 ) -> None:
+    if has_peers and is_runtime_failure(error):
+        # Often the cause is another lost process, and the supervisor should name that one.
+        time.sleep(ROOT_CAUSE_SECONDS)
     show(kind, error, frames)
-    if isinstance(error, SitesMissing) and not hasattr(sys, "ps1"):
-        sys.exit(protocol.RESTART)
+
+    code = next((code for cause, code in SCRIPT_CODES if isinstance(error, cause)), protocol.FAILED)
+    if has_peers:
+        terminal.flush(sys.stdout)
+        terminal.flush(sys.stderr)
+        os._exit(code)
+    if code == protocol.RESTART and not hasattr(sys, "ps1"):
+        sys.exit(code)
 
 
 def _is_parser_exit(system_exit: SystemExit) -> bool:

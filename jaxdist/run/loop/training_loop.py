@@ -15,6 +15,7 @@ from jaxdist.processes import barriers
 from jaxdist.processes.agreed_stop import AgreedFailure
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.interruption import Interrupted
+from jaxdist.processes.lifecycle import exits
 from jaxdist.run import memory
 from jaxdist.run.evaluation.evaluate import evaluations_due
 from jaxdist.run.loop import call_sizes
@@ -286,7 +287,7 @@ class TrainingLoop:
         if result.error:
             self._save_unfinished()
             self.tracker.wait_for_saves()
-            raise result.error_type(f"step {self.step}: {result.error}")
+            exits.raise_in_script(result.error_type(f"step {self.step}: {result.error}"))
         return has_skipped
 
     def _barrier(self, phase: str) -> None:

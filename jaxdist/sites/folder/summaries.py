@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jaxdist.errors import Refused, SitesMissing
+from jaxdist.processes.lifecycle import exits
 from jaxdist.sites.folder import presence, transport
 from jaxdist.sites.folder.shared_folder import Invalid, Shared
 from jaxdist.sites.protocol.config import poll_intervals
@@ -114,11 +115,12 @@ class Exchange:
             raise Changed
         if len(summaries) < self._min_sites:
             absent = {*range(self._joint.sites)} - set(map(int, summaries))
-            raise SitesMissing(
+            error = SitesMissing(
                 f"the encoding of the inputs needs min_sites={self._min_sites}, and {format_sites(absent)} "
                 f"did not come within {waited:.0f} s: start the missing sites, and this one again; to train "
                 "without them, write a smaller min_sites"
             )
+            exits.raise_in_script(error)
         self.used[name] = summaries
         return summaries
 

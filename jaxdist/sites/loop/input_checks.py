@@ -9,9 +9,11 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from jaxdist.adapter import selectors
 from jaxdist.adapter.leaves import format_path, is_instance
 from jaxdist.adapter.nnx_modules import is_kind
 from jaxdist.adapter.roles import Untrained
+from jaxdist.adapter.selectors import Selector
 from jaxdist.adapter.split_model import list_entries, split
 from jaxdist.adapter.structure import Role, flatten
 from jaxdist.algorithms.base import Algorithm, State
@@ -21,7 +23,6 @@ from jaxdist.execution import program
 from jaxdist.execution.checks.arguments import check_algorithm
 from jaxdist.jaxprs import digests
 from jaxdist.processes.first_process import warn_in_first_process
-from jaxdist.processes.global_arrays import whole_array
 from jaxdist.sites import checks
 from jaxdist.sites.exchange import sketches
 from jaxdist.sites.exchange.site_workers import SiteWorkers
@@ -185,24 +186,33 @@ def _name_floats(model: Any, untrained: Untrained) -> dict[Role, list[str]]:
     return names
 
 
-def read_mutable_integers(model: Any, untrained: Untrained) -> dict[str, int]:
-    """The mutable integers of a model by their paths, other than those of random streams."""
-    return {
-        format_path(entry.path): int(whole_array(array))
+def find_counters(model: Any, counters: Selector | None, untrained: Untrained) -> list[str]:
+    """The paths of the arrays that count steps. Nothing but a declaration tells them from other integers."""
+    if counters is not None:
+        flat = flatten(model)
+        selection = selectors.as_tuple("counters", counters)
+        indices = {i for x in selection for i in selectors.select("counters", x, flat)}
+        arrays = {format_path(flat.entries[i].path): flat.leaves[i].value for i in indices}
+        for path, array in sorted(arrays.items()):
+            if not jnp.issubdtype(jnp.result_type(array), jnp.integer):
+                raise Refused(f"counters= selects {path}, which is no integer: leave it out")
+        return list(arrays)
+
+    integers = [
+        format_path(entry.path)
         for entry, array in list_entries(split(model, untrained))
         if entry.role == Role.MUTABLE
         and jnp.issubdtype(jnp.result_type(array), jnp.integer)
         and not jnp.ndim(array)
         and not is_kind(entry.variable, "RngState")
-    }
-
-
-def warn_of_counters(counters: list[str]) -> None:
-    """At step 0, nothing tells a count of steps from another integer."""
-    warn_in_first_process(
-        f"the loop begins at a later step, and its mutable integers do not ({_summarize(counters)}); if they "
-        "count steps, as in Haiku's BatchNorm, set them to site.step after join"
-    )
+    ]
+    if integers:
+        raise Refused(
+            f"the model has mutable integers ({_summarize(integers)}), which are not exchanged; name those "
+            f"that count steps, as in Haiku's BatchNorm, with jd.Site(..., counters={integers[:1]}), so that "
+            "they skip steps with the site, or write counters=[]"
+        )
+    return []
 
 
 def _summarize(names: list[str]) -> str:

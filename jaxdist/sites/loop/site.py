@@ -27,6 +27,7 @@ from jaxdist.execution.sharding.sharded_init import param_shapes
 from jaxdist.processes import barriers, coordinator
 from jaxdist.processes.context import RunContext
 from jaxdist.processes.first_process import on_first_process, warn_in_first_process
+from jaxdist.processes.lifecycle import exits
 from jaxdist.sites.exchange import draft_terms, outer_state_files, protocol_config
 from jaxdist.sites.exchange.driver import NoEvaluation
 from jaxdist.sites.exchange.site_exchange import SiteExchange, await_earlier_training, lock_site
@@ -95,6 +96,8 @@ class Site:
       catch_up: whether a start at step 0 continues a training to which this site has contributed already, as
         after a kill before its first checkpoint. The site cannot see whether the loop was edited since, so
         with False such a start is rejected.
+      counters: the integers of the model that count its steps, such as "*/counter" for Haiku's `BatchNorm`.
+        If the site skips steps, they skip them too. A model with mutable integers has to give this, or `[]`.
 
     Attributes:
       step: the number of steps that the model has taken, including skipped ones.
@@ -135,6 +138,7 @@ class Site:
         stop: Callable[[], bool] | None = None,
         keep_outer_states: int = 2,
         catch_up: bool = False,
+        counters: Selector | None = None,
     ) -> None:
         if stop is not None and not callable(stop):
             raise Refused(f"stop={stop!r}: expected a function; write stop=event.is_set")
@@ -151,6 +155,7 @@ class Site:
         self._joint = joint
         self._stop = stop
         self._catch_up = catch_up
+        self._counters = counters
         self._meaning = abbreviate_meaning(meaning or {})
         self._algorithm = algorithm._replace(
             init=lambda params: outer.start(algorithm.init(params)),
@@ -231,6 +236,7 @@ class Site:
         input_checks.check_model(model)
         if not self._has_declared_roles:
             input_checks.check_statistics(model, self._untrained)
+        self._counter_paths = input_checks.find_counters(model, self._counters, self._untrained)
         open_sites.close_predecessor(self._joint)
         with self._enter_exchange():
             model, step, is_stopping = self._resume(
@@ -452,7 +458,7 @@ class Site:
     def _interrupt(self, outcome: Outcome) -> None:
         self._exchange.await_outer_state()
         if outcome.error:
-            raise outcome.error_type(outcome.error)
+            exits.raise_in_script(outcome.error_type(outcome.error))
         self._close_after_stop()
 
     def _close_after_stop(self) -> None:
@@ -625,7 +631,7 @@ class Site:
         if step != self.step:
             with jax.transfer_guard("allow"):
                 opt_state, doubt = shift_schedules(opt_state, self.step, step)
-                model = self._shift_counters(model, step)
+                model = model_adapter.add_to_arrays(model, self._counter_paths, step - self.step)
             if doubt and not (self.is_done or self._has_warned_of_schedules):
                 self._has_warned_of_schedules = True
                 warn_in_first_process(
@@ -634,16 +640,6 @@ class Site:
                 )
             self.step = step
         return model if opt_state is None else (model, opt_state)
-
-    def _shift_counters(self, model: Any, step: int) -> Any:
-        """Moves the mutable integers that count the steps, as those of Haiku's BatchNorm do."""
-        integers = input_checks.read_mutable_integers(model, self._untrained)
-        counters = [path for path, value in integers.items() if value == self.step]
-        if self.step:
-            return model_adapter.add_to_arrays(model, counters, step - self.step)
-        if counters and not self.is_done:
-            input_checks.warn_of_counters(counters)
-        return model
 
 
 def _leave_training(workdir: Path) -> None:

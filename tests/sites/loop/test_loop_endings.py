@@ -167,14 +167,17 @@ def test_the_residual_follows_a_message_that_counts_while_its_loop_is_away(tmp_p
     assert final["a"].tolist() == [18 / 4, 16 / 4]
 
 
-def test_a_counter_of_steps_skips_them_too_and_another_integer_does_not(tmp_path):
-    mutable = ["counter", "other"]
-    model = {**START, "counter": jnp.int32(0), "other": jnp.int32(7)}
-    stopped = make_site(tmp_path, mutable=mutable, stop=lambda: True)
-    train(stopped, model=model)
-    with make_site(tmp_path, mutable=mutable, stop=lambda: True) as site:
-        model, _ = site.join({**model, "counter": jnp.int32(1)}, (), step=1)
-    assert (model["counter"], model["other"]) == (site.step, 7)
+@pytest.mark.parametrize("step", [0, 1])
+def test_a_counter_of_steps_skips_them_too_and_an_equal_integer_does_not(tmp_path, step):
+    model = {**START, "counter": jnp.int32(step), "other": jnp.int32(step)}
+    options = {"mutable": ["counter", "other"], "stop": lambda: True, "catch_up": True}
+    with pytest.raises(jd.Refused, match=r"mutable integers \(counter, other\)"):
+        make_site(tmp_path, **options).join(model)
+
+    train(make_site(tmp_path, counters=[], **options), model=model)
+    with make_site(tmp_path, counters="counter", **options) as site:
+        model, _ = site.join(model, (), step=step)
+    assert (model["counter"], model["other"]) == (site.step, step)
     assert site.step > 1
 
 
@@ -203,7 +206,9 @@ ALONE = """
 import sys, jax.numpy as jnp, optax, jaxdist as jd
 joint = jd.Joint(sys.argv[1], site=0, sites=2, deadline_seconds=0)
 site = jd.Site(joint, jd.diloco(optax.identity(), optax.sgd(0.5), period=1), steps=2)
-site.sync(site.join(jnp.zeros(2)) + 1)
+model = site.join(jnp.zeros(2))
+assert sys.excepthook is sys.__excepthook__
+site.sync(model + 1)
 """
 
 
