@@ -12,5 +12,5 @@ TOPICS = (
     "privacy",
     "speed",
 )
-# A command names a benchmark without its topic, as in `python -m benchmarks train_loop`.
+# A command names a benchmark without its topic, as in `python -m benchmarks hand_written`.
 __path__.extend(str(Path(__file__).with_name(topic)) for topic in TOPICS)

@@ -1,8 +1,8 @@
 """Measures the speed of jaxdist: `python -m benchmarks`, or a single benchmark by name.
 
-python -m benchmarks                                  # those that are marked with *; renews their tables
+python -m benchmarks                                  # those that are marked with *
 python -m benchmarks hand_written                     # one, printed
-python -m benchmarks hand_written --write             # renews its table in docs/evidence/benchmarks.md
+python -m benchmarks compiled --write                 # renews its table in docs/evidence/benchmarks.md
 python -m benchmarks hand_written --batches 32        # one row
 python -m benchmarks hand_written --help              # its options
 """
@@ -22,27 +22,24 @@ from jaxdist.run.config import command_line
 
 # Each is a module in the folder of its topic. Its function `measure` returns the results as Markdown, and the
 # parameters of that function are the options of the command.
-SELF_CONTAINED = (
-    *("hand_written", "train_loop", "checkpoints"),
-    *("memory", "sharded_memory", "short_runs"),
-)
+SELF_CONTAINED = ("hand_written", "sharded_memory")
 # These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (
-    *("compiled", "processes", "frameworks", "language_model", "lora", "gpu"),
+    *("compiled", "gpu"),
     *("less_communication", "site_tuning", "four_sites", "recipe_trials", "lora_sites"),
-    *("sites", "second_compression", "simulated_sites", "continued_sites"),
-    *("private_sites", "private_step", "torch_loader", "busy_devices", "input_pipeline"),
-    *("start_up", "site_loss_gap", "simulation"),
+    *("sites", "second_compression", "continued_sites"),
+    *("private_sites", "busy_devices"),
+    *("site_loss_gap", "simulation"),
 )
 BENCHMARKS = (*SELF_CONTAINED, *BY_REQUEST)
 # These read their own options and print their own results, and have no table that `--write` could renew.
 SCRIPTS = (
     *("overlap", "plan_against_published", "sharded_muon"),
     *("faulty_links", "relaysgd_quadratics", "results"),
-    *("link_rates", "site_recipes", "unequal_jobs", "elastic", "soak", "soak_sites"),
+    *("link_rates", "unequal_jobs", "elastic", "soak", "soak_sites"),
     *("private_chats", "private_risks", "private_traffic"),
     *("flamby", "handcrafted_dp", "nanogpt", "niid_bench", "relaysgd", "spectral_gap"),
-    *("sharding", "bucketing", "serial_tokenizing", "slow_process", "text_reading", "dpo_step"),
+    *("bucketing", "serial_tokenizing", "slow_process", "text_reading", "dpo_step"),
 )
 
 
@@ -78,14 +75,13 @@ def run(name: str, words: Sequence[str]) -> None:
     measure = importlib.import_module(f"benchmarks.{name}").measure  # sets JAX's environment first
     options = [word for word in words if word != "--write"]
     bound = command_line.read(measure, options, program=f"python -m benchmarks {name}")
-    from benchmarks.harness import page, provenance
+    from benchmarks.harness import page
 
     if "--write" in words and not page.has_table(name):
         raise errors.Refused(f"{page.PAGE.name} has no table of {name}; leave out --write")
 
-    commit = provenance.describe_commit()
     command = shlex.join(["python", "-m", "benchmarks", name, *options])
-    results = page.signed(measure(*bound.args, **bound.kwargs), command=command, commit=commit)
+    results = page.signed(measure(*bound.args, **bound.kwargs), command=command)
     print(results, flush=True)
     if "--write" in words:
         page.write(name, results)

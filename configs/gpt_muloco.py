@@ -4,7 +4,7 @@
     jaxdist train configs/gpt_muloco.py --inner adamw --learning-rate 0.001
 
 The model and the text are those of configs/gpt.py. Muon trains the matrices of the blocks, Adam all else
-(arXiv:2505.23725). docs/evidence/benchmarks.md compares it with AdamW.
+(arXiv:2505.23725). `python -m benchmarks less_communication` compares it with AdamW.
 """
 
 from typing import Any, Literal

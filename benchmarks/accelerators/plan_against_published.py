@@ -19,7 +19,7 @@ Everything else is the model's: bytes from the parameters, links from `jaxdist.s
 
 import numpy as np
 
-from jaxdist.plan import chips, costs, goodput, predict
+from jaxdist.plan import chips, costs, predict
 from jaxdist.simulation import network
 from jaxdist.simulation.network import PRESETS
 
@@ -37,9 +37,6 @@ TENSORFLOW = {
     "ResNet-50": (25.6e6, 8 * 64, (378, 751, 1388, 2744)),
     "ResNet-152": (60.4e6, 8 * 32, (146, 291, 565, 981)),
 }
-# Of docs/evidence/studies.md, "Killed processes": seconds of a run without kills, and with eight. It saves
-# 180 times, and the next step comes 2.43 s after a kill.
-KILLED = ((38, 68), (40, 63))
 
 
 def maxtext() -> list[tuple[str, int, float, float]]:
@@ -90,15 +87,6 @@ def errors_of(title: str, rows: list[tuple[str, int, float, float]]) -> str:
     )
 
 
-def killed() -> list[float]:
-    """The predicted seconds of the runs with kills."""
-    failures = goodput.Failures(restart_seconds=2.43, save_seconds=0.001)
-    return [
-        calm / goodput.goodput(calm / 180, failures, per_hour=8 / wall * 3600)
-        for calm, wall in KILLED
-    ]
-
-
 def main() -> None:
     """Prints the comparison, with which docs/reference/plan_reference.md ends."""
     assumed = predict.UTILISATION * chips.CHIPS["v5e"].peak / 1e12
@@ -106,8 +94,6 @@ def main() -> None:
     size = 4 * 25.6e6
     predicted = network.all_reduce(ETHERNET, size, 32) - network.message(ETHERNET, size)
     published = (5 - 1.6) * 3600 / steps
-    walls = " and ".join(str(wall) for _, wall in KILLED)
-    expected = " and ".join(f"{seconds:.0f}" for seconds in killed())
     print(f"""\
 | published run | model | size | published efficiency | predicted efficiency |
 |---|---|---|--:|--:|
@@ -119,12 +105,11 @@ def main() -> None:
 
 The second table compares absolute figures.
 
-| quantity | published or measured | predicted |
+| quantity | published | predicted |
 |---|--:|--:|
 | TFLOP/s of a v5e chip in MaxText | 99 to 120 | {assumed:.0f} |
 | how much longer a step of all-reduce SGD takes than one of stochastic gradient push, on 32 nodes at \
 10 Gb/s | at least {published:.2f} s | {predicted:.2f} s |
-| the duration of two [killed runs](../evidence/studies.md#killed-processes) | {walls} s | {expected} s |
 
 - The predicted speed of a chip is {predict.UTILISATION:.0%} of its peak rate.
   Set `--utilisation` to the value of your model.

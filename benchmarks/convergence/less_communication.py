@@ -34,7 +34,7 @@ SETTING = {
     "steps": 1200,
     "test_windows": 2048,
 }
-PICTURE = ROOT / "docs" / "results" / "less_communication.svg"
+PICTURE = Path("runs/less_communication/losses.svg")
 NAMES = {"all_reduce": "data parallelism", "diloco": "DiLoCo", "adamw": "AdamW", "muon": "Muon"}
 # The settings that were tried, equally many for each pair of an inner optimizer and a method. They are in the
 # order in which they were tried, and later ones were chosen by hand from the results of earlier ones.

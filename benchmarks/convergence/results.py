@@ -9,7 +9,6 @@ After a change of the code or of a library, all runs start from scratch in anoth
 """
 
 import dataclasses
-import datetime
 import os
 import re
 import sys
@@ -305,13 +304,12 @@ def replaced(page: str, title: str, text: str) -> str:
     return "\n".join([introduction, *parts])
 
 
-def write(field: str, results: Sequence[Result], folder: Path, commit: str) -> str:
+def write(field: str, results: Sequence[Result], folder: Path) -> str:
     """Writes the section of a field into the page, and returns it."""
     title, seeds = FIELDS[field], len(results[0].runs)
-    day = f"{datetime.datetime.now(datetime.UTC):%d %B %Y}".lstrip("0")
     text = section(title, results) + picture(field, results)
     text += text_of(field, results, folder)
-    text += f"\nMeasured at {commit} on {day} with {seeds} seed{'s' * (seeds > 1)}, on a CPU.\n"
+    text += f"\nMeasured with {seeds} seed{'s' * (seeds > 1)}, on a CPU.\n"
     before = PAGE.read_text("utf-8") if PAGE.exists() else ""
     PAGE.write_text(replaced(before, title, text), "utf-8")
     return text
@@ -338,7 +336,6 @@ def measure(
         raise Refused(f"no field is called {', '.join(unknown)}; write some of {', '.join(FIELDS)}")
 
     folder = folder / provenance.identify_code()
-    commit = provenance.describe_commit()
     for field in fields or FIELDS:
         files = [
             file
@@ -350,7 +347,7 @@ def measure(
             for file in files
             for method in methods_of(file)
         ]
-        print(write(field, results, folder, commit), flush=True)
+        print(write(field, results, folder), flush=True)
 
 
 if __name__ == "__main__":

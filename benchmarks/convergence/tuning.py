@@ -54,8 +54,7 @@ GAPS = {
     ),
     "gpt": (
         "DiLoCo is behind because of the local steps, and because each worker's Adam sees only its own "
-        "small batch. A longer run with a shorter period [comes close to data "
-        "parallelism](../docs/evidence/benchmarks.md#less-communication)."
+        "small batch. `python -m benchmarks less_communication` tunes it for a longer run."
     ),
     "translation": (
         "`federated` stays far behind because it resets Adam's moments in every round."

@@ -1,10 +1,9 @@
-"""Writes the results of a benchmark into docs/evidence/benchmarks.md, with their command, commit and machine.
+"""Writes the results of a benchmark into docs/evidence/benchmarks.md, with their command and machine.
 
 The conclusions and descriptions on that page are not generated. Only what stands between the two comments of
 a benchmark is replaced.
 """
 
-import datetime
 import os
 from pathlib import Path
 
@@ -16,13 +15,12 @@ PAGE = Path(__file__).resolve().parents[2] / "docs/evidence/benchmarks.md"
 BEGIN, END = "<!-- measured: {} -->\n", "<!-- end of measured -->"
 
 
-def signed(results: str, *, command: str, commit: str) -> str:
-    """The results, followed by how, when and where they were measured."""
-    day = f"{datetime.datetime.now(datetime.UTC):%d %B %Y}".lstrip("0")
+def signed(results: str, *, command: str) -> str:
+    """The results, followed by how and where they were measured."""
     device = jax.devices()[0]
     kind = "" if device.platform == "cpu" else f"{device.device_kind}, "
     machine = f"{kind}{os.cpu_count()} CPU cores, JAX {jax.__version__}"
-    return f"{results.strip()}\n\nMeasured with `{command}` at {commit} on {day}; {machine}.\n"
+    return f"{results.strip()}\n\nMeasured with `{command}`; {machine}.\n"
 
 
 def has_table(name: str) -> bool:

@@ -1,8 +1,6 @@
 """An optimizer state split over the workers: its size, its optimizers, and what is refused."""
 
-import pathlib
 import re
-import runpy
 
 import jax
 import jax.numpy as jnp
@@ -291,22 +289,3 @@ def test_worker_dropouts_are_rejected_and_lost_messages_change_nothing():
     away = jd.faulty(plain, jd.faults.workers_lost([1], start=2))
     with pytest.raises(ValueError, match="nobody|one worker only"):
         end(away, workers=4, devices=4)
-
-
-@pytest.mark.slow
-def test_the_benchmark_prints_the_share_of_the_state_on_a_device(standard_promotion, capsys):
-    root = pathlib.Path(__file__).parents[2]
-    runpy.run_path(str(root / "benchmarks/memory_use/sharding.py"), run_name="__main__")
-    # The state is exact; the compiler's temporaries may be other ones in another version.
-    printed = capsys.readouterr().out
-    for row in (
-        "| all_reduce | 8 | 1 | 1.000 | 2.000 |",
-        "| sharded_all_reduce | 8 | 1 | 1.000 | 0.250 |",
-        "| gossip, ring | 8 | 1 | 1.000 | 2.000 |",
-        "| all_reduce | 4 | 2 | 0.500 | 1.000 |",
-        "| all_reduce | 1 | 8 | 0.125 | 0.250 |",
-        "| gossip, ring | 4 | 2 | 0.500 | 1.000 |",
-        "| gossip, ring | 2 | 4 | 0.250 | 0.500 |",
-        "| diloco | 2 | 4 | 0.500 | 0.500 |",
-    ):
-        assert row in printed

@@ -36,11 +36,11 @@ def test_every_table_of_the_page_has_a_benchmark():
 def test_a_benchmark_without_a_table_prints_and_rejects_write_at_once(monkeypatch, capsys):
     results = ["the only result"]
     monkeypatch.setitem(
-        sys.modules, "benchmarks.memory", SimpleNamespace(measure=lambda: results.pop())
+        sys.modules, "benchmarks.hand_written", SimpleNamespace(measure=lambda: results.pop())
     )
     with pytest.raises(Refused, match="leave out --write"):
-        run("memory", ["--write"])
-    run("memory", [])
+        run("hand_written", ["--write"])
+    run("hand_written", [])
     assert "the only result" in capsys.readouterr().out
 
 

@@ -7,8 +7,7 @@ import sys
 
 import pytest
 
-from benchmarks.harness import slow_link
-from benchmarks.speed import frameworks
+from benchmarks.harness import provenance, slow_link
 
 pytestmark = [
     pytest.mark.slow,
@@ -45,7 +44,7 @@ else:
 
 
 def test_a_message_takes_its_delay_and_the_time_of_its_bytes():
-    source = PROGRAM.format(folder=str(frameworks.ROOT / "benchmarks" / "programs"))
+    source = PROGRAM.format(folder=str(provenance.ROOT / "benchmarks" / "programs"))
     with slow_link.between(2, milliseconds=20, megabits=20) as variables:
         ranks = [
             subprocess.Popen(

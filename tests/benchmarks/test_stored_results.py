@@ -9,7 +9,7 @@ import pytest
 from runs import CONFIGS
 
 from benchmarks.convergence import results
-from benchmarks.harness import page, provenance
+from benchmarks.harness import provenance
 from jaxdist.errors import Refused
 
 
@@ -85,8 +85,7 @@ def test_a_measurement_names_its_commit_and_any_changes(checkout):
     run_git("commit", "--no-gpg-sign", "-m", "Begin")
     commit = run_git("rev-parse", "--short", "HEAD")
     (checkout / "configs/README.md").write_text("a new table")
-    line = page.signed("", command="x", commit=provenance.describe_commit())
-    assert f"Measured with `x` at commit {commit} on " in line
+    assert provenance.describe_commit() == f"commit {commit}"
 
     (checkout / "jaxdist/b.py").touch()
     assert provenance.describe_commit() == f"commit {commit} with uncommitted changes"

@@ -42,31 +42,26 @@ def make_plan(config, options, *, megabits, step_seconds):
     )
 
 
-def read_measured(row):
-    """The median of jaxdist in the table of the benchmark `sites`."""
-    return float(re.search(rf"^\| {re.escape(row)} \|.*\| ([\d.]+)[^|]*\|$", PAGE, re.M)[1])
-
-
 @pytest.mark.medium
-@pytest.mark.parametrize("delay", [benchmark.DELAY, benchmark.LONG_DELAY])
-def test_the_share_of_training_is_the_measured_one(delay):
+@pytest.mark.parametrize(
+    ("delay", "measured"), [(benchmark.DELAY, 99.3), (benchmark.LONG_DELAY, 98.9)]
+)
+def test_the_share_of_training_is_the_measured_one(delay, measured):
     megabits = benchmark.SLOW_MEGABITS / 2  # Two sites share the link.
     plan = make_plan(
         WORKLOAD, f"--delay {delay}", megabits=megabits, step_seconds=work.STEP_SECONDS
     )
-    measured = read_measured(f"time spent training on a slow link, delay {delay} (%)")
     assert 100 * plan.prediction.efficiency == pytest.approx(measured, rel=0.2)
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("sites", [2, 8])
-def test_the_traffic_and_the_round_are_the_measured_ones(sites):
+@pytest.mark.parametrize(("sites", "models"), [(2, 1.6), (8, 2.5)])
+def test_the_traffic_and_the_round_are_the_measured_ones(sites, models):
     plan = make_plan(
         WORKLOAD, f"--sites {sites}", megabits=LOOPBACK_MEGABITS, step_seconds=work.STEP_SECONDS
     )
-    measured = read_measured(f"models on the wire per site and round, {sites} sites")
-    assert plan.link_bytes / work.MODEL_BYTES == pytest.approx(measured, rel=0.2)
-    assert 1e3 * plan.round_seconds == pytest.approx(read_measured("a round, bucket (ms)"), rel=0.2)
+    assert plan.link_bytes / work.MODEL_BYTES == pytest.approx(models, rel=0.2)
+    assert plan.round_seconds == pytest.approx(4.37, rel=0.2)
     assert plan.snapshot_bytes == 2 * work.MODEL_BYTES
 
 

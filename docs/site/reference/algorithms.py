@@ -61,8 +61,7 @@ any column: {never}.
 
 Eight workers train an MLP on the digits data set until the test accuracy reaches {results["target"]}. The
 data are split at random (IID) or sorted by label (non-IID). Each figure is the median of {results["seeds"]}
-seeds, with a tuned learning rate and momentum. The command is `python configs/studies/all_methods.py`
-(measured on {results["date"]}).
+seeds, with a tuned learning rate and momentum. The command is `python configs/studies/all_methods.py`.
 
 - **Steps** count eight gradients each.
 - **MB** is the number of megabytes that one worker sends for the MLP.
