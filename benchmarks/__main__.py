@@ -22,10 +22,10 @@ from jaxdist.run.config import command_line
 
 # Each is a module in the folder of its topic. Its function `measure` returns the results as Markdown, and the
 # parameters of that function are the options of the command.
-SELF_CONTAINED = ("hand_written", "sharded_memory")
+SELF_CONTAINED = ("hand_written", "checkpoints", "sharded_memory")
 # These install other frameworks, train for long, or need compilers, a GPU or root.
 BY_REQUEST = (
-    *("compiled", "gpu"),
+    *("compiled", "gpu", "frameworks", "language_model", "lora", "private_step", "input_pipeline"),
     *("less_communication", "site_tuning", "four_sites", "recipe_trials", "lora_sites"),
     *("sites", "second_compression", "continued_sites"),
     *("private_sites", "busy_devices"),

@@ -8,10 +8,27 @@ from pathlib import Path
 
 from jaxdist.errors import Refused
 
+TORCH = "torch==2.13.0", "numpy==2.4.6"
 PACKAGES = {
+    "torch": TORCH,
+    "keras": ("tensorflow-cpu==2.22.0", "keras==3.16.0"),
+    "tensorflow_input": ("tensorflow-cpu==2.22.1", "psutil==7.2.2"),
+    "torch_input": (*TORCH, "pillow==13.0.0", "psutil==7.2.2"),
+    # The last release of FedJAX is of 2023, and needs what was current then.
+    "fedjax": (
+        "fedjax==0.0.17",
+        "jax==0.4.13",
+        "jaxlib==0.4.13",
+        "dm-haiku==0.0.10",
+        "numpy==1.26.4",
+        "scipy==1.12.0",
+    ),
+    "transformers": (*TORCH, "transformers==5.27.1"),
+    "peft": (*TORCH, "transformers==5.27.1", "peft==0.22.0"),
+    "opacus": (*TORCH, "opacus==1.6.0"),
+    "decent_dp": (*TORCH, "decent-dp==0.2.3"),
     "torchft": (
-        "torch==2.13.0",
-        "numpy==2.4.6",
+        *TORCH,
         "torchft==0.2.0",
         "opentelemetry-sdk==1.39.1",
         "opentelemetry-exporter-otlp-proto-http==1.39.1",
