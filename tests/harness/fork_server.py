@@ -23,6 +23,7 @@ from harness import blank_plots, executed_lines, forking, mlir_contexts
 JAX_OPTIONS = {
     "JAX_NUM_CPU_DEVICES": int,
     "JAX_DISABLE_MOST_OPTIMIZATIONS": lambda text: text == "1",
+    "JAX_ENABLE_PREEMPTION_SERVICE": lambda text: text.lower() in ("1", "true"),
     "JAX_COMPILATION_CACHE_DIR": str,
     "JAX_PERSISTENT_CACHE_MIN_COMPILE_TIME_SECS": float,
 }
