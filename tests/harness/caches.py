@@ -29,10 +29,15 @@ def list_caches() -> dict:
     return {name: cache for module in modules for name, cache in find_caches(module).items()}
 
 
+@functools.lru_cache(1)
+def _list_emptied_caches(module_count: int) -> list:
+    """The search takes longer than most tests, so it is repeated only after an import."""
+    return [x for x in list_caches().values() if f"{x.__module__}.{x.__name__}" not in KEPT]
+
+
 def clear():
-    for cache in list_caches().values():
-        if f"{cache.__module__}.{cache.__name__}" not in KEPT:
-            cache.cache_clear()
+    for cache in _list_emptied_caches(len(sys.modules)):
+        cache.cache_clear()
     # A batch that an earlier test has left in memory must not get one of the same shape rejected.
     if served_batches := sys.modules.get("jaxdist.data.served_batches"):
         served_batches._noted_streams.clear()
