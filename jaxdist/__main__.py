@@ -5,22 +5,18 @@ import sys
 import threading
 from collections.abc import Sequence
 
-from jaxdist.cli import accelerators
-from jaxdist.processes import huge_pages
 from jaxdist.processes.supervise import children
 
-# Commands that train or evaluate, themselves or in processes that they start.
-COMPUTING = {"train", "launch", "sweep", "eval"}
 EXIT_SECONDS = 3.0
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs a command, by default that of this process, and returns its exit code."""
     if arguments is None:
-        if COMPUTING.intersection(sys.argv[1:2]) and not accelerators.will_use_accelerators():
-            huge_pages.restart_with_huge_pages()
         children.enter_job(sys.argv[1:])
-    from jaxdist.cli import main as commands  # This import takes longer than the restart.
+    from jaxdist.cli import (
+        main as commands,  # A process of a job enters it before this slow import.
+    )
 
     code = commands.main(arguments)
     if arguments is None:

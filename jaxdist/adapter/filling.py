@@ -52,13 +52,11 @@ def match_arrays(
     *,
     ties: Sequence[Sequence[Name]] = (),
     model_name: str = "like",
-    needs_keys: bool = False,
 ) -> list[Any]:
     """The stored arrays in the order of a model's own, on the devices that have them; see `fill_model`.
 
     Args:
       model_name: the name of `like` in an error.
-      needs_keys: whether a random key that is not stored is an error.
     """
     pairs = list_entries(like)
     entries = [entry for entry, _ in pairs]
@@ -74,7 +72,7 @@ def match_arrays(
         path = format_path(entry.path)
         if name in available:
             arrays.append(_convert_stored_array(available[name], template, path, model_name))
-        elif _is_key(template) and not needs_keys:
+        elif _is_key(template):
             is_concrete = isinstance(template, jax.Array) and not isinstance(template, Tracer)
             arrays.append(template if is_concrete else make_key(template, index))
         else:

@@ -30,15 +30,6 @@ def use_cpu_without_chips() -> None:
         leave_accelerators_alone()
 
 
-def will_use_accelerators() -> bool:
-    """Whether this host has chips, JAX has a plugin for them, and `JAX_PLATFORMS` allows them."""
-    if os.environ.get("JAX_PLATFORMS") == "cpu":
-        return False
-    if _any_exists(TPUS) and util.find_spec("libtpu"):
-        return True
-    return _any_exists(GPUS) and bool(_list_plugins())
-
-
 def _list_plugins() -> set[str]:
     namespace = util.find_spec("jax_plugins")
     folders = (namespace.submodule_search_locations if namespace else None) or ()

@@ -17,7 +17,6 @@ from jax.sharding import NamedSharding, PartitionSpec
 from jaxdist import worker
 from jaxdist.cli import doctor_layouts, doctor_llama
 from jaxdist.cli.doctor_report import FAILED, NOT_TRIED, Check
-from jaxdist.execution.program import detect_link
 from jaxdist.execution.sharding.device_order import make_mesh
 from jaxdist.execution.worker_map import over_workers
 from jaxdist.processes import coordinator
@@ -147,7 +146,7 @@ def _bandwidth(collective: str) -> str:
         "all-reduce": (worker.mean, 2 * (count - 1) / count * size),
         "ring": (partial(worker.shift, by=1), size),
     }[collective]
-    mapped = over_workers(send, (0,), 0, workers=count, mesh=mesh, link=detect_link(mesh))
+    mapped = over_workers(send, (0,), 0, workers=count, mesh=mesh)
     program = jax.jit(mapped, donate_argnums=0)
     ones = partial(jnp.ones, (count, size // 4096, 1024), jnp.float32)
     x, seconds = jax.jit(ones, out_shardings=NamedSharding(mesh, spec))(), []

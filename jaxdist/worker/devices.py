@@ -11,18 +11,12 @@ from functools import partial
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 from jax import lax
 
 from jaxdist.jaxprs import jaxpr_as_fun
 from jaxdist.jaxprs.traversal import call_traced
 from jaxdist.worker.layout import send_in_shares, shard_by_shard
 from jaxdist.worker.scope import current, in_scope
-
-# Larger arrays are summed in a ring, if there are more than two devices.
-RING_BYTES = 1 << 20
-# Between hosts, neighbors exchange larger arrays only after a handshake; see `permute`.
-HANDSHAKE_BYTES = 128 << 10
 
 
 def size() -> int:
@@ -97,19 +91,11 @@ def _identity(arrays: list[jax.Array]) -> list[jax.Array]:
 
 
 def permute(x: jax.Array, senders: Sequence[int]) -> jax.Array:
-    """Device `d` receives the value of device `senders[d]`.
-
-    Over a network, a late gloo process sends all its bytes before it receives any, so the next exchange
-    starts just as late. A handshake of one byte before large arrays prevents that: 200 KB then take 13 ms
-    instead of 19, at 200 Mbit/s and 1 ms.
-    """
+    """Device `d` receives the value of device `senders[d]`."""
     if list(senders) == list(range(len(senders))):
         return x
 
     pairs = [(int(sender), receiver) for receiver, sender in enumerate(senders)]
-    if current().link == "network" and x.nbytes > HANDSHAKE_BYTES:
-        ready = lax.ppermute(vary(jnp.ones((), bool)), current().axis, pairs)
-        x = jnp.where(ready, x, jnp.zeros_like(x))  # always `x`, which XLA does not know
     return send_in_shares(partial(lax.ppermute, axis_name=current().axis, perm=pairs), x)
 
 
@@ -130,35 +116,15 @@ def all_to_all(x: jax.Array) -> jax.Array:
 
 
 def sum(x: jax.Array) -> jax.Array:
-    """The sum over all devices, the same on every device.
-
-    CPUs of several processes on one host exchange whole arrays: with the neighbor, then with the device two
-    places away, then four. Every pair adds the same two numbers, so the results have the same bits. Between
-    two processes this took half the time of gloo's ring at any size; among more, large arrays are faster in
-    the ring, which sends fewer bytes. Between hosts the ring is as fast for two, and faster for more.
-    """
-    count = size()
-    if count == 1:
+    """The sum over all devices, the same on every device."""
+    if size() == 1:
         return x
-
-    is_power_of_two = count & (count - 1) == 0
-    is_ring_faster = count > 2 and x.nbytes > RING_BYTES
-    if current().link == "host" and is_power_of_two and not is_ring_faster:
-        return _sum_by_recursive_doubling(x, count)
 
     psum = partial(lax.psum, axis_name=current().axis)
     if x.dtype.itemsize < 4:
         # XLA on CPU aborts at a sum in half precision that it has to partition itself.
         return shard_by_shard(psum, x)
     return send_in_shares(psum, x)
-
-
-def _sum_by_recursive_doubling(x: jax.Array, count: int) -> jax.Array:
-    distance = 1
-    while distance < count:
-        x = x + permute(x, [device ^ distance for device in range(count)])
-        distance *= 2
-    return as_invariant([x])[0]
 
 
 def sum_among(x: jax.Array, count: int) -> jax.Array:

@@ -7,7 +7,7 @@ so it must not be a global.
 import contextlib
 import contextvars
 from collections.abc import Iterator
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -18,7 +18,6 @@ from jaxdist.errors import Refused
 from jaxdist.utils import error_texts
 
 AXIS = "worker"
-Link = Literal["", "host", "network"]
 Layouts = tuple[tuple[tuple[int, ...], PartitionSpec], ...]
 
 
@@ -51,10 +50,7 @@ class Scope(NamedTuple):
       axis: the name of the mesh axis of the workers.
       communicates: whether communication is allowed here.
       faults: which workers and messages are missing.
-      link: what connects the CPUs of several processes, `"host"` or `"network"`; empty for other devices.
-      isolated: not used any more.
       first: the index of worker 0 among the workers of all sites that train one model.
-      on_cpu: not used any more.
       mapped: whether the workers of a device are mapped by `jax.vmap`, and not one alone on its device.
       forbidden: the error that a collective raises here; empty if they are allowed.
       layouts: the shape of each parameter, and how it is split over the devices of a worker.
@@ -70,10 +66,7 @@ class Scope(NamedTuple):
     axis: str = AXIS
     communicates: bool = True
     faults: Masks = Masks()
-    link: Link = ""
-    isolated: bool = False
     first: int = 0
-    on_cpu: bool = False
     mapped: bool = False
     forbidden: str = ""
     layouts: Layouts = ()
@@ -111,7 +104,6 @@ def enter(
     mapped: bool,
     reproducible: bool = False,
     bucket_bytes: int = 0,
-    link: Link = "",
     axis: str = AXIS,
     first: int = 0,
     layouts: Layouts = (),
@@ -129,7 +121,6 @@ def enter(
         layouts=layouts,
         reproducible=reproducible,
         bucket_bytes=bucket_bytes,
-        link=link,
         sums_by_layer=sums_by_layer,
         tuned=tuned,
     )

@@ -4,12 +4,10 @@ import os
 import re
 import subprocess
 import sys
-from unittest import mock
 
 import pytest
 import runs
 
-from jaxdist import __main__ as entry_point
 from jaxdist.cli import accelerators
 from jaxdist.cli.main import main
 
@@ -135,18 +133,3 @@ def test_a_sharded_run_is_evaluated_and_checked_on_fewer_devices(host, capsys, m
     config.write_text(config.read_text().replace('"fsdp", 4', '"fsdp", 16'))
     (host / "accel0").touch()
     assert main(["check", str(config)]) == 0
-
-
-@pytest.mark.parametrize(
-    ("chip", "platforms", "restarts"),
-    [("", "", True), ("accel0", "", False), ("accel0", "cpu", True)],
-)
-def test_only_a_training_on_cpus_restarts_for_huge_pages(
-    host, chip, platforms, restarts, monkeypatch
-):
-    (host / chip).touch()
-    monkeypatch.setenv("JAX_PLATFORMS", platforms)
-    monkeypatch.setattr(sys, "argv", ["jaxdist", "eval", str(host / "missing")])
-    with mock.patch.object(entry_point.huge_pages, "restart_with_huge_pages") as restart:
-        entry_point.main()
-    assert restart.called == restarts

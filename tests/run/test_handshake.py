@@ -3,10 +3,9 @@
 import re
 import socket
 
+import psutil
 import pytest
 import runs
-
-from jaxdist.processes.lifecycle import tcp_table
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -19,8 +18,13 @@ def test_another_config_in_one_process_is_a_table_that_both_print(tmp_path):
     config, port = runs.small(tmp_path), runs.free_port()
     first = runs.join(0, port, config, tmp_path / "run")
     second = runs.join(1, port, config, tmp_path / "run", "--seed", "1")
+
+    def list_listeners():
+        sockets = psutil.net_connections("tcp")
+        return {x.laddr.ip for x in sockets if x.status == "LISTEN" and x.laddr.port == port}
+
     # As the kernel has it, and not only as JAX was told.
-    assert {*runs.until(lambda: tcp_table.list_listeners(port))} == {"127.0.0.1"}
+    assert runs.until(list_listeners) <= {"127.0.0.1", "::ffff:127.0.0.1"}
     ends = both(first, second)
     tables = [re.search(r"( +keywords .*)(\nprocess .*){2}", err)[0] for _, _, err in ends]
     assert tables[0] == tables[1]

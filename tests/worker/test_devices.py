@@ -9,7 +9,6 @@ from cases import sample
 
 import jaxdist as jd
 from jaxdist.execution.sharding.state_sharding import default_mesh
-from jaxdist.execution.worker_map import over_workers
 
 SGD = optax.sgd(0.1)
 METHODS = {
@@ -37,39 +36,3 @@ def collectives(method, devices):
 def test_a_single_device_compiles_no_collective(method):
     assert collectives(method, 2)
     assert not collectives(method, 1)
-
-
-@pytest.mark.parametrize("devices", [2, 4, 8])
-@pytest.mark.parametrize("size", [3, 300_000])
-def test_devices_that_sum_in_pairs_get_the_same_bits(devices, size):
-    values = np.random.default_rng(0).normal(size=(8, size)).astype(np.float32)
-
-    def both(x):
-        total = jd.worker.sum(x)
-        return total, jd.worker.vary(total)
-
-    mesh = default_mesh(8, jax.devices()[:devices])
-    summed = over_workers(both, (0,), (None, 0), workers=8, mesh=mesh, link="host")
-    total, each = jax.jit(summed)(values)
-    np.testing.assert_allclose(total, values.astype(np.float64).sum(0), rtol=1e-5, atol=1e-5)
-    for bits in each:
-        np.testing.assert_array_equal(bits, total)
-    names = [message.kind for message in jd.audit.collectives(jax.jit(summed).lower(values))]
-    in_ring = devices > 2 and size > 3
-    assert {*names} == {"all_reduce" if in_ring else "collective_permute"}
-
-
-@pytest.mark.parametrize("devices", [2, 4])
-def test_a_simulated_network_does_not_change_an_exchange(devices):
-    values = np.random.default_rng(0).normal(size=(8, 40_000)).astype(np.float32)
-    values[:, :4] = np.nan, -0.0, np.inf, 0.0
-    mesh, source = default_mesh(8, jax.devices()[:devices]), np.roll(np.arange(8), 1)
-
-    def exchange(x):
-        return jd.worker.permute(x, source)
-
-    for link in ("", "network"):
-        moved = jax.jit(over_workers(exchange, (0,), 0, workers=8, mesh=mesh, link=link))
-        np.testing.assert_array_equal(
-            np.asarray(moved(values)).view(np.uint32), values[source].view(np.uint32)
-        )

@@ -57,9 +57,6 @@ VARIABLES: dict[str, dict[str, str]] = {
         "XLA_FLAGS": "Options of the XLA compiler. `jaxdist doctor` shows them.",
         "TPU_LIBRARY_PATH": "The file of the TPU runtime, if it is not installed as the package `libtpu`.",
         "LIBTPU_INIT_ARGS": "Options of the TPU runtime. `jaxdist doctor` shows them.",
-        "GLIBC_TUNABLES": "`train`, `launch`, `sweep` and `eval` add `glibc.malloc.hugetlb=1` where huge "
-        "pages need it. `glibc.malloc.hugetlb=0` prevents that. For a script that trains on CPUs, set "
-        "`glibc.malloc.hugetlb=1` yourself.",
     },
     "Multi-host training": {
         "JAX_COORDINATOR_ADDRESS": "`HOST:PORT` of process 0. Set it where JAX cannot detect the cluster, "

@@ -1,4 +1,4 @@
-"""Finds listeners and connections of a port of this host.
+"""Finds the connections of a port of this host.
 
 JAX does not report which processes have joined before all of them have, but their connections show it.
 """
@@ -6,22 +6,6 @@ JAX does not report which processes have joined before all of them have, but the
 from typing import Any
 
 import psutil
-
-
-def list_listeners(port: int) -> list[str]:
-    """The local addresses on which a process of this host listens on a port.
-
-    Example:
-      >>> import socket
-      >>> with socket.create_server(("127.0.0.1", 0)) as server:
-      ...     list_listeners(server.getsockname()[1])
-      ['127.0.0.1']
-    """
-    return [
-        _format_ip(connection.laddr)
-        for connection in _list_connections(psutil.CONN_LISTEN)
-        if connection.laddr.port == port
-    ]
 
 
 def list_peers(port: int) -> list[str]:

@@ -56,11 +56,6 @@ def parse_folder_name(path: str) -> dict[str, str]:
     return {name: value for name, value in pairs if name}
 
 
-def parse_folder_values(path: str) -> Options:
-    """The result of `parse_folder_name`, with numbers in place of their texts."""
-    return {name: _parse_number(text) for name, text in parse_folder_name(path).items()}
-
-
 def list_options(records: Mapping[str, Record]) -> dict[str, Options]:
     """The options of each run, with the seed last. Nested options have names with dots.
 

@@ -21,9 +21,7 @@ from jaxdist.run.loop.overwrite import choose_resume, remove_run
 from jaxdist.run.record import run_folder
 from jaxdist.run.record.run_warnings import read_warnings
 from jaxdist.run.reports.code_versions import name_runs
-from jaxdist.run.reports.run_options import parse_folder_values
 from jaxdist.run.sweeps.progress_lines import with_progress
-from jaxdist.storage import paths
 from jaxdist.storage.stored_run import RunState, StoredRun
 from jaxdist.type_aliases import Log, SweepResume
 from jaxdist.utils.result_warnings import warn
@@ -47,7 +45,6 @@ def check_folders(
     if resume not in ("auto", "overwrite"):
         raise Refused(f'resume={resume!r}: a sweep expects "auto" or "overwrite"')
     overwrites = choose_resume(resume, log) == "overwrite"
-    _warn_of_respelled_values(folders)
     existing = []
     for config, folder in zip(configs, folders, strict=True):
         _check_can_be_swept(config)
@@ -143,24 +140,3 @@ def _check_can_be_swept(config: Config) -> None:
             "a sweep of an experiment with joint: its runs would meet in one folder; write joint=None, or "
             "jaxdist train for each run, with a folder of its own"
         )
-
-
-def _warn_of_respelled_values(folders: Sequence[Path]) -> None:
-    """Warns if a new run has the values of a stored one in another spelling, such as 0.0 for 0."""
-
-    def read_values(name: str) -> frozenset[tuple[str, object]]:
-        return frozenset(parse_folder_values(name).items())
-
-    if not folders:
-        return
-    names = {folder.name for folder in folders}
-    stored_names = {child.name for child in paths.children(folders[0].parent)}
-    others = {read_values(name): name for name in stored_names - names}
-    for name in sorted(names - stored_names):
-        values = read_values(name)
-        if values and values in others:
-            warn(
-                f"{name} is trained as a new run, although {others[values]} has equal values; "
-                "to reuse that run, write the values as in its name"
-            )
-            return

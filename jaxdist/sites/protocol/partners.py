@@ -8,16 +8,11 @@ from jaxdist.sites.protocol.requests import JOINED, MESSAGES, ROUNDS, Procedure
 from jaxdist.sites.protocol.round_logger import format_sites
 from jaxdist.type_aliases import Log
 
-# A site of an earlier release does not say that it has joined, and its first update may take long. It counts
-# as registered once it has run for this long, because a rejected site ends.
-REGISTRATION_SECONDS = 60.0
-
 
 def await_partner(config: ProtocolConfig, log: Log) -> Procedure[None]:
     """Returns when another site has registered and is running, or the first round has begun."""
     others = [site for site in range(config.sites) if site != config.site]
     began = yield requests.Now()
-    alone_at = began
     for attempt, seconds in enumerate(poll_intervals(*config.pauses)):
         running = set((yield from requests.filter_running(others)))
         registered = yield requests.Numbers(JOINED)
@@ -25,10 +20,6 @@ def await_partner(config: ProtocolConfig, log: Log) -> Procedure[None]:
             return
 
         now = yield requests.Now()
-        if not running:
-            alone_at = now
-        if now - alone_at >= REGISTRATION_SECONDS:
-            return
         if not running and now - began >= config.deadline_seconds:
             raise requests.WaitedInVain(
                 f"a round needs min_sites={config.min_sites}, and no other site came within "

@@ -1,4 +1,4 @@
-"""A stored sweep shows the values of its runs, and a later sweep recognizes them."""
+"""A stored sweep shows the values of its runs."""
 
 import optax
 import pytest
@@ -16,9 +16,3 @@ def experiment(*, momentum=0.5, hidden=(8, 4)):
 def test_a_default_that_is_a_tuple_has_a_column(tmp_path):
     jd.sweep(experiment, tmp_path, values={"momentum": [0.1, 0.2]}, verbose=False)
     assert jd.compare(tmp_path).table["hidden"].tolist() == [(8, 4)] * 2
-
-
-def test_another_spelling_of_a_stored_value_gets_a_warning(tmp_path):
-    jd.sweep(experiment, tmp_path, values={"momentum": [0]}, verbose=False)
-    with pytest.warns(jd.ResultWarning, match="although momentum=0 has equal values"):
-        jd.sweep(experiment, tmp_path, values={"momentum": [0.0]}, verbose=False)

@@ -4,7 +4,7 @@ import pytest
 from site_simulation import PERIOD, TOLERANCE, File, Site, World
 
 from jaxdist.errors import Refused
-from jaxdist.sites.protocol import observers, partners, recovery, restart, slices
+from jaxdist.sites.protocol import observers, recovery, restart, slices
 from jaxdist.sites.protocol.config import Position, ProtocolConfig
 from jaxdist.sites.protocol.inbox import Inbox
 from jaxdist.sites.protocol.member import Member
@@ -314,10 +314,8 @@ def test_a_private_site_without_a_partner_ends_before_it_sends_anything():
     assert not site.world.uploads
 
 
-@pytest.mark.parametrize(("seconds", "has_begun"), [(-5, False), (5, True)])
-def test_a_partner_that_declares_nothing_counts_once_it_has_outlived_its_checks(seconds, has_begun):
+def test_a_partner_that_runs_and_has_not_registered_does_not_count():
     site = make_first_site()
     site.world.sites[1].boot()
-    joining = make_member(site, Position(0, 0, "")).join(0)
-    outcome = carry_out(site, joining, partners.REGISTRATION_SECONDS + seconds)
-    assert (outcome is not None and not outcome.error) == has_begun
+    outcome = carry_out(site, make_member(site, Position(0, 0, "")).join(0), 120)
+    assert outcome is None
