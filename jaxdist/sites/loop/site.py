@@ -96,7 +96,7 @@ class Site:
       catch_up: whether a start at step 0 continues a training to which this site has contributed already, as
         after a kill before its first checkpoint. The site cannot see whether the loop was edited since, so
         with False such a start is rejected.
-      counters: the integers of the model that count its steps, such as "*/counter" for Haiku's `BatchNorm`.
+      counters: the integers of the model that count its steps, such as "**/counter" for Haiku's `BatchNorm`.
         If the site skips steps, they skip them too. A model with mutable integers has to give this, or `[]`.
 
     Attributes:

@@ -247,7 +247,8 @@ def test_linen_statistics_are_averaged_and_counters_are_not(tmp_path):
             "params": {"w": nn.Partitioned(jnp.zeros(2), ("model",))},
             "batch_stats": {"mean": jnp.zeros(2), "count": jnp.int32(0)},
         }
-        site = site_in(tmp_path, number, jd.local_sgd(IDENTITY, period=2), sites=2, steps=2)
+        algorithm = jd.local_sgd(IDENTITY, period=2)
+        site = site_in(tmp_path, number, algorithm, sites=2, steps=2, counters="*/count")
         moved = jax.tree.map(lambda x: x + 4 * number, site.join(variables))
         return [x.tolist() for x in jax.tree.leaves(site.sync(moved, steps=2))]
 
