@@ -14,7 +14,7 @@ WEIGHTED = jd.federated(SGD, local_steps=5, clients=400, seed=3, client_weights=
 
 def task(visit, shards=400):
     stream = jd.data.Stream(
-        np.zeros(400), np.arange(shards)[:, None], batch_size=1, seed=0, visit=visit
+        np.zeros(shards), np.arange(shards)[:, None], batch_size=1, seed=0, visit=visit
     )
     return jd.tasks.Task(
         init=lambda key: jnp.ones(()), loss_fn=lambda w, x, key: (w, {}), stream=stream
@@ -29,9 +29,18 @@ def test_a_run_rejects_a_stream_of_other_clients_where_it_matters(cohort, period
     other = task(lambda step: cohort(step // period))
     with pytest.raises(jd.Refused, match=r"the same clients and seed.*step // 5"):
         check_cohort(WEIGHTED, other)
-    check_cohort(jd.federated(SGD, local_steps=5, clients=400, seed=3), other)
     check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5)))
     check_cohort(WEIGHTED, task(lambda step: 399 - DRAWN(step // 5)))
+
+
+def test_clients_without_state_may_be_any_but_must_stay_for_their_round():
+    algorithm = jd.federated(SGD, local_steps=10, clients=400, seed=3)
+    for period in (1, 5, 15):
+        with pytest.raises(jd.Refused, match=r"cohort\(step // 10\)"):
+            check_cohort(algorithm, task(lambda step, period=period: DRAWN(step // period)))
+    check_cohort(algorithm, task(lambda step: jd.cohort(200, 4, 0)(step // 10)))
+    check_cohort(algorithm, task(lambda step: DRAWN(step // 20)))
+    check_cohort(algorithm, task(lambda step: DRAWN(step // 10) // 2 * 2 + step % 2, 800))
 
 
 @pytest.mark.parametrize("name", ["learning_rate", "gradient_norm"])
@@ -50,7 +59,7 @@ def test_a_number_for_the_switch_of_a_metric_is_rejected(name):
 
 def test_equal_weights_and_clients_that_share_a_shard_are_not_rejected():
     equal = jd.federated(SGD, local_steps=5, clients=400, client_weights=np.full(400, 7))
-    check_cohort(equal, task(DRAWN))
+    check_cohort(equal, task(lambda step: jd.cohort(400, 4, 0)(step // 5)))
     check_cohort(WEIGHTED, task(lambda step: DRAWN(step // 5) // 2, 200))
 
 

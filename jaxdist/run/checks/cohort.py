@@ -11,15 +11,16 @@ from jaxdist.tasks.base import Task
 
 
 def check_cohort(algorithm: Algorithm, task: Task) -> None:
-    """Rejects a stream that would train a client's weight or state on the examples of another.
+    """Rejects a stream that would train a client's model, weight or state on the examples of another.
 
-    The stream may number the clients in another order. If clients share fewer shards, or a client has
-    several, that may be on purpose.
+    The stream may number the clients in another order, and anew in each round if they keep nothing. If
+    clients share fewer shards, or a client has several, that may be on purpose.
     """
     pool, stream = algorithm.bank, task.stream
     if pool is None or pool.drawn is None or not isinstance(stream, Stream) or stream.visit is None:
         return
-    if pool.is_anonymous and not task.untrained.personal:
+    is_anonymous = pool.is_anonymous and not task.untrained.personal
+    if is_anonymous and len(stream.shards) != pool.clients:
         return
     workers, shard_of, client_of = stream.workers, {}, {}
     moves, shares, message = False, False, ""
@@ -32,6 +33,8 @@ def check_cohort(algorithm: Algorithm, task: Task) -> None:
         except LookupError:  # A table of visits may end with the run.
             break
         clients = pool.drawn(step, workers).tolist()
+        if is_anonymous and step % period == 0:
+            shard_of, client_of = {}, {}
         for client, shard in zip(clients, shards, strict=True):
             moves |= shard_of.setdefault(client, shard) != shard
             shares |= client_of.setdefault(shard, client) != client
@@ -40,7 +43,9 @@ def check_cohort(algorithm: Algorithm, task: Task) -> None:
                 f"at step {step} the algorithm runs the clients {clients[:8]} of {pool.clients}, and the "
                 f"stream visits {shards[:8]} of {len(stream.shards)}: expected the same; give "
                 "jd.federated and jd.cohort the same clients and seed, and write "
-                f"visit=lambda step: cohort(step // {period})"
+                f"visit=lambda step: cohort(step // {period}), or give jd.tasks.digits local_steps={period}"
             )
-        if shares and (moves or len(stream.shards) >= pool.clients):
+        if is_anonymous and moves:
+            raise Refused(message)
+        if not is_anonymous and shares and (moves or len(stream.shards) >= pool.clients):
             raise Refused(message)
