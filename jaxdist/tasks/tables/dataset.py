@@ -33,7 +33,11 @@ from jaxdist.tasks.tables.concealment import (
     may_be_personal,
 )
 from jaxdist.tasks.tables.held_out_rows import hold_out_rows
-from jaxdist.tasks.tables.identifiers import find_identifiers, has_repeats, read_named_identifiers
+from jaxdist.tasks.tables.identifiers import (
+    find_identifiers,
+    rank_identifiers,
+    read_named_identifiers,
+)
 from jaxdist.tasks.tables.joined import (
     Joined,
     common_kinds,
@@ -168,10 +172,9 @@ def load(
         identifiers = find_identifiers(
             inputs, drop=options.drop, categories=with_coded.categories, numbers=options.numbers
         )
-    persons = [inputs[column] for column in identifiers]
-    if not any(map(has_repeats, persons)):
-        declared = [x for x in (*with_coded.categories, *options.numbers) if finder(inputs)(x)]
-        persons = read_named_identifiers(whole_sheets, options.drop, declared)
+    declared = [x for x in (*with_coded.categories, *options.numbers) if finder(inputs)(x)]
+    named = read_named_identifiers(whole_sheets, options.drop, declared)
+    persons = rank_identifiers({column: inputs[column] for column in identifiers} | named)
     strata = strata_of(cells)
     if held_out is None:
         used = [x for column, x in inputs.items() if column not in identifiers]

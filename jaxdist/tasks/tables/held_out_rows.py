@@ -34,7 +34,8 @@ def hold_out_rows(
       strata: int [rows]. Each stratum is split in the same proportion, and -1 leaves a row out.
       branches: the name of each row's worker, if the workers have names.
       seed: the seed of the split.
-      identifiers: the columns that identify something. The rows of a person are then on one side.
+      identifiers: the columns that identify something, the most important first. Rows that share a value are
+        on one side, except for a column that would join more than a fifth of the rows with the earlier ones.
     """
     known = np.flatnonzero(strata >= 0)
     classes = strata[known].astype(np.int64)
@@ -65,14 +66,27 @@ def hold_out_rows(
 
 
 def _find_persons(identifiers: Sequence[Cells], rows: np.ndarray) -> np.ndarray | None:
-    """For each row the first with the same value of the finest identifier that repeats; None if none does."""
+    """For each row the first one to which shared identifiers lead; None if no identifier repeats."""
     own = np.arange(len(rows))
-    groupings = []
+    persons = own
     for cells in identifiers:
         _, firsts, groups = np.unique(cells.values[rows], return_index=True, return_inverse=True)
-        groupings.append(np.where(cells.missing()[rows], own, firsts[groups]))
-    repeating = [x for x in groupings if (x != own).any()]
-    return max(repeating, key=lambda x: np.count_nonzero(x == own), default=None)
+        same = np.where(cells.missing()[rows], own, firsts[groups])
+        joined = _join_groups(persons, same)
+        # Doctors who share their patients would join all rows, and leave none to test on.
+        if (persons == own).all() or np.bincount(joined).max() <= len(rows) / ONE_IN:
+            persons = joined
+    return None if (persons == own).all() else persons
+
+
+def _join_groups(first: np.ndarray, second: np.ndarray) -> np.ndarray:
+    """The connected components of two groupings, each of which gives the first row of a row's group."""
+    from scipy import sparse
+
+    links = sparse.coo_array((np.ones(len(first), bool), (first, second)), shape=2 * first.shape)
+    _, components = sparse.csgraph.connected_components(links, directed=False)
+    _, firsts, groups = np.unique(components[first], return_index=True, return_inverse=True)
+    return firsts[groups]
 
 
 def _select_seen(cells: Cells, rows: np.ndarray) -> np.ndarray:

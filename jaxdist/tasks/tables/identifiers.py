@@ -1,7 +1,7 @@
 """Finds columns that identify a row or a person, from which a model would learn the test labels by heart."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 
@@ -15,9 +15,10 @@ from jaxdist.tasks.tables.concealment import FEWEST
 ID_WORDS = {"id", "uuid", "guid"}
 # These end "customer_no" and "RowNumber", but also "node_number", which is a count.
 NUMBER_WORDS = {"key", "nbr", "no", "nr", "number"}
-WHOLE_NAMES = {"idx", "rowid", "userid", "customerid", "patientid", "mrn"}
-WHOLE_NAMES |= {"client", "customer", "individual", "participant", "patient", "person", "user"}
-WHOLE_NAMES |= {"eid", "patid", "ptid", "seqn", "subjid", "usubjid"}  # as in medical studies
+PERSONS = {"client", "customer", "individual", "participant", "patient", "person", "user"}
+PERSON_NAMES = PERSONS | {"userid", "customerid", "patientid", "mrn"}
+PERSON_NAMES |= {"eid", "patid", "ptid", "seqn", "subjid", "usubjid"}  # as in medical studies
+WHOLE_NAMES = PERSON_NAMES | {"idx", "rowid"}
 DOUBTFUL_NAMES = {"case", "index", "pid", "rid", "row", "subject"}
 WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Za-z][a-z]*|\d+")
 # Fewer rows may well have a different year or age each.
@@ -58,25 +59,52 @@ def find_identifiers(
     )
 
 
-def read_named_identifiers(
-    sheets: Sequence[Sheet], drop: Sequence[str], inputs: Sequence[str]
-) -> list[Cells]:
-    """The dropped or declared columns that are identifiers and repeat, or else dropped ones that may be."""
-    certain = []
-    doubtful = []
-    for name in [*drop, *inputs]:
+def read_repeated(sheets: Sequence[Sheet], names: Iterable[str]) -> dict[str, Cells]:
+    """Those of some columns that all tables have, and that have many values of which some repeat."""
+    columns = {}
+    for name in names:
         spellings = [finder(sheet.columns)(name) for sheet in sheets]
         if None in spellings:
             continue
         cells = join_names([x.columns[str(y)] for x, y in zip(sheets, spellings, strict=True)])
-        if len(cells.texts) <= MANY or not has_repeats(cells):
-            continue
+        if len(cells.texts) > MANY and has_repeats(cells):
+            columns[name] = cells
+    return columns
+
+
+def read_named_identifiers(
+    sheets: Sequence[Sheet], drop: Sequence[str], inputs: Sequence[str]
+) -> dict[str, Cells]:
+    """The dropped or declared columns that are identifiers and repeat, and dropped ones that may be."""
+    columns = {}
+    for name, cells in read_repeated(sheets, [*drop, *inputs]).items():
         verdict = is_identifier(name, cells)
-        if verdict:
-            certain.append(cells)
-        elif name in drop and (verdict is None or _names_identifier(name) is None):
-            doubtful.append(cells)
-    return certain or doubtful
+        is_doubtful = verdict is None or _names_identifier(name) is None
+        if verdict or (is_doubtful and name in drop):
+            columns[name] = cells
+    return columns
+
+
+def rank_identifiers(columns: Mapping[str, Cells]) -> list[Cells]:
+    """Those that are named after a person come first, and then those with the most values."""
+
+    def rank(name: str) -> tuple[bool, int]:
+        return names_person(name), len(np.unique(columns[name].values))
+
+    return [columns[name] for name in sorted(columns, key=rank, reverse=True)]
+
+
+def names_person(name: str) -> bool:
+    """Whether a column is named after a person.
+
+    >>> [x for x in ("PatientID", "id_client", "subject no", "user_age", "visit_id") if names_person(x)]
+    ['PatientID', 'id_client', 'subject no']
+    """
+    words = [word.lower() for word in WORD.findall(name)]
+    if "".join(words) in PERSON_NAMES:
+        return True
+    nouns = [word for word in words if word not in ID_WORDS | NUMBER_WORDS | {"name"}]
+    return len(words) == 2 and len(nouns) == 1 and nouns[0] in {*PERSONS, "subject"}
 
 
 def has_repeats(cells: Cells) -> bool:
@@ -108,6 +136,8 @@ def is_identifier(name: str, cells: Cells) -> bool | None:
     by_name = _names_identifier(name)
     if by_name or (by_name is None and is_unique):
         return True if has_few_rows else None  # Many rows may share the number of a store.
+    if _may_name_person(name) and counts[counts > 1].sum() > len(values) / 2:
+        return None
     if cells.kind == "text":
         # A text that hardly repeats is no category, and so no input.
         return None if has_few_rows and counts.max() >= FEWEST else False
@@ -117,6 +147,11 @@ def is_identifier(name: str, cells: Cells) -> bool | None:
         return True
     is_suspect = by_name is None or _repeats_arbitrary_numbers(distinct, counts)
     return None if is_suspect and has_few_rows else False
+
+
+def _may_name_person(name: str) -> bool:
+    whole = "".join(WORD.findall(name)).lower()
+    return names_person(name) or whole in {"name", "fullname", "pid", "subject"}
 
 
 def _repeats_arbitrary_numbers(distinct: np.ndarray, counts: np.ndarray) -> bool:

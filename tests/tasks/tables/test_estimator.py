@@ -210,6 +210,42 @@ def test_the_visits_of_a_patient_are_on_one_side(name, option):
     assert set(np.bincount(patients[trained])) == {0, 5}
 
 
+VISITS = np.arange(900)
+DOCTORS = np.random.default_rng(0).integers(60, size=900)
+
+
+@pytest.mark.parametrize(
+    ("columns", "drop"),
+    [
+        ({"patient_id": VISITS // 6, "visit_id": VISITS // 2}, []),
+        ({"account_id": VISITS // 6, "visit_id": VISITS // 2, "doctor_id": DOCTORS}, []),
+        ({"patient_id": VISITS // 6, "sample_id": VISITS % 400}, []),
+        ({"Name": [f"Name {i // 6}" for i in VISITS], "doctor_id": DOCTORS}, ["Name"]),
+    ],
+)
+def test_a_further_identifier_separates_no_visits_of_a_patient(columns, drop):
+    rows = columns | {"height": VISITS + 0.5, "ill": VISITS // 6 % 2}
+    (trained,) = jd.tasks.table(rows, label="ill", drop=drop).stream.shards
+    assert set(np.bincount(trained // 6)) == {0, 6}
+    assert 600 < len(trained) < 800
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("subject#", VISITS // 25),
+        ("Name", [f"Name {i // 25}" for i in VISITS]),
+        ("patient name", [f"Name {i // 3}" for i in VISITS]),
+    ],
+)
+def test_a_person_with_any_number_of_rows_has_to_be_declared(name, values):
+    rows = {name: values, "height": VISITS + 0.5, "ill": VISITS // 75 % 2}
+    with pytest.raises(jd.Refused, match=f"{name} may identify"):
+        jd.tasks.table(rows, label="ill")
+    (trained,) = jd.tasks.table(rows, label="ill", drop=[name]).stream.shards
+    assert not {*np.take(values, trained)} & {*np.delete(values, trained)}
+
+
 @pytest.mark.parametrize("training", ["train.csv", "loans.csv"])
 @pytest.mark.parametrize("test", ["test.csv", "loans_test.csv"])
 def test_a_named_file_of_test_data_is_never_trained_on(tmp_path, training, test):
