@@ -16,6 +16,7 @@ from jaxdist.tasks.tables import schema as schemas
 from jaxdist.tasks.tables.columns import Columns, Feature
 from jaxdist.tasks.tables.dataset import Dataset, Options, sheets_of
 from jaxdist.tasks.tables.held_out_rows import MOST
+from jaxdist.tasks.tables.identifiers import names_person, read_repeated
 from jaxdist.tasks.tables.label import Label
 from jaxdist.tasks.tables.persons import Persons, group_rows, identify_persons
 from jaxdist.tasks.tables.summary import shown
@@ -78,6 +79,7 @@ def load(
     if person is None:
         unit = "row"
         _check_tables_differ(sheets[:for_training], every)
+        _check_rows_are_persons(sheets[:for_training], marked)
     else:
         unit = f"person (all rows with the same {person.name})"
         # Test rows need no person. If they have one, it reveals an overlap with the training rows.
@@ -159,6 +161,18 @@ def _check_tables_differ(sheets: Sequence[Sheet], encoded: np.ndarray) -> None:
             )
         names[digest] = sheet.name
         start += sheet.rows
+
+
+def _check_rows_are_persons(sheets: Sequence[Sheet], features: Sequence[Feature]) -> None:
+    is_input = finder([x.name for x in features])
+    names = [name for name in sheets[0].columns if names_person(name) and not is_input(name)]
+    name = next(iter(read_repeated(sheets, names)), None)
+    if name is not None:
+        raise Refused(
+            f"several rows have the same {name}, and the epsilon would hold only for one row of a person; "
+            f"write {format_key(name)} = {{person = true}} in the schema, or to protect single rows, remove "
+            "that column from the table"
+        )
 
 
 def _shares(has_label: np.ndarray, is_test: np.ndarray, *, workers: int, seed: int) -> Shares:
