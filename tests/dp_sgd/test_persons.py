@@ -105,13 +105,12 @@ def test_without_a_person_no_file_is_doubled_silently(tmp_path):
         read("*.csv")
 
 
-@pytest.mark.parametrize("drop", [[], ["patient_id"]])
-def test_the_visits_of_a_patient_are_not_taken_for_records(drop):
-    rows = {"patient_id": np.arange(90) // 3, "age": np.arange(90), "ill": np.arange(90) % 2}
-    with pytest.raises(jd.Refused, match="write patient_id = {person = true}"):
+@pytest.mark.parametrize(("name", "drop"), [("patient_id", []), ("Subject", ["Subject"])])
+def test_the_visits_of_a_patient_are_not_taken_for_records(name, drop):
+    rows = {name: np.arange(90) // 3, "age": np.arange(90), "ill": np.arange(90) % 2}
+    with pytest.raises(jd.Refused, match=f"write {name} = {{person = true}}"):
         jd.tasks.table(rows, label="ill", schema=COLUMNS, drop=drop)
-    single = rows | {"patient_id": np.arange(90)}
-    task = jd.tasks.table(single, label="ill", schema=COLUMNS, drop=["patient_id"])
+    task = jd.tasks.table(rows | {name: np.arange(90)}, label="ill", schema=COLUMNS, drop=[name])
     assert task.privacy_unit == "row"
 
 

@@ -186,7 +186,7 @@ def load(
     not_shareable = _describe_undeclared(joined.columns, name, options)
     if is_shared and not_shareable:
         raise Refused(not_shareable)
-    protected = persons if options.has_other_owners else []
+    protected = [x.cells for x in persons] if options.has_other_owners else []
     own_summaries = {}
     for column, x in inputs.items():
         if column in identifiers:

@@ -6,8 +6,10 @@ import numpy as np
 
 from jaxdist.data import split
 from jaxdist.data.readers.cells import Cells
+from jaxdist.errors import Refused
 from jaxdist.tasks import copies
 from jaxdist.tasks.tables.concealment import FEWEST
+from jaxdist.tasks.tables.identifiers import Identifier
 from jaxdist.utils.data_choices import keep_held_out
 
 # One row in ONE_IN is held out for testing, but at most about MOST rows per worker.
@@ -23,7 +25,7 @@ def hold_out_rows(
     branches: Cells | None,
     *,
     seed: int,
-    identifiers: Sequence[Cells] = (),
+    identifiers: Sequence[Identifier] = (),
 ) -> np.ndarray:
     """Marks a fifth of each worker's rows, or about 10,000. Rows with equal inputs are on one side.
 
@@ -34,8 +36,10 @@ def hold_out_rows(
       strata: int [rows]. Each stratum is split in the same proportion, and -1 leaves a row out.
       branches: the name of each row's worker, if the workers have names.
       seed: the seed of the split.
-      identifiers: the columns that identify something, the most important first. Rows that share a value are
-        on one side, except for a column that would join more than a fifth of the rows with the earlier ones.
+      identifiers: in the order of their ranks. Rows that share one are on one side.
+
+    Raises:
+      Refused: two identifiers of equal rank together link too many rows.
     """
     known = np.flatnonzero(strata >= 0)
     classes = strata[known].astype(np.int64)
@@ -65,18 +69,33 @@ def hold_out_rows(
     return keep_held_out("held-out rows", int(seed), is_test)
 
 
-def _find_persons(identifiers: Sequence[Cells], rows: np.ndarray) -> np.ndarray | None:
+def _find_persons(identifiers: Sequence[Identifier], rows: np.ndarray) -> np.ndarray | None:
     """For each row the first one to which shared identifiers lead; None if no identifier repeats."""
     own = np.arange(len(rows))
-    persons = own
-    for cells in identifiers:
+    persons = None
+    leader = None
+    for identifier in identifiers:
+        cells = identifier.cells
         _, firsts, groups = np.unique(cells.values[rows], return_index=True, return_inverse=True)
         same = np.where(cells.missing()[rows], own, firsts[groups])
+        if (same == own).all():
+            continue
+        if persons is None or leader is None:
+            persons = same
+            leader = identifier
+            continue
+
+        # Doctors who share their patients would link all rows, and leave none to test on.
         joined = _join_groups(persons, same)
-        # Doctors who share their patients would join all rows, and leave none to test on.
-        if (persons == own).all() or np.bincount(joined).max() <= len(rows) / ONE_IN:
+        if np.bincount(joined).max() <= max(len(rows) / ONE_IN, np.bincount(persons).max()):
             persons = joined
-    return None if (persons == own).all() else persons
+        elif identifier.rank == leader.rank > 0:
+            raise Refused(
+                f"the test rows cannot be new in both {leader.name} and {identifier.name}, and a model may "
+                "learn either by heart; remove the one from the table whose values may be known, or give "
+                "the test rows with test="
+            )
+    return persons
 
 
 def _join_groups(first: np.ndarray, second: np.ndarray) -> np.ndarray:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -16,6 +17,7 @@ ID_WORDS = {"id", "uuid", "guid"}
 # These end "customer_no" and "RowNumber", but also "node_number", which is a count.
 NUMBER_WORDS = {"key", "nbr", "no", "nr", "number"}
 PERSONS = {"client", "customer", "individual", "participant", "patient", "person", "user"}
+PERSONS |= {"employee", "member", "student"}
 PERSON_NAMES = PERSONS | {"userid", "customerid", "patientid", "mrn"}
 PERSON_NAMES |= {"eid", "patid", "ptid", "seqn", "subjid", "usubjid"}  # as in medical studies
 WHOLE_NAMES = PERSON_NAMES | {"idx", "rowid"}
@@ -27,6 +29,14 @@ FEWEST_COUNTED_ROWS = 100
 ROWS_OF_CATEGORY = 20
 # Measurements that are this far apart rarely repeat by chance.
 SPARSE_GAP = 100
+
+
+class Identifier(NamedTuple):
+    """A column whose rows are held out together; `rank` is 2 for a person, and 0 if it may be none."""
+
+    name: str
+    cells: Cells
+    rank: int
 
 
 def find_identifiers(
@@ -85,26 +95,26 @@ def read_named_identifiers(
     return columns
 
 
-def rank_identifiers(columns: Mapping[str, Cells]) -> list[Cells]:
-    """Those that are named after a person come first, and then those with the most values."""
-
-    def rank(name: str) -> tuple[bool, int]:
-        return names_person(name), len(np.unique(columns[name].values))
-
-    return [columns[name] for name in sorted(columns, key=rank, reverse=True)]
+def rank_identifiers(columns: Mapping[str, Cells]) -> list[Identifier]:
+    """The columns by their rank, and then by their number of values, the largest first."""
+    identifiers = []
+    for name, cells in columns.items():
+        rank = 2 if names_person(name) else int(bool(is_identifier(name, cells)))
+        identifiers.append(Identifier(name, cells, rank))
+    return sorted(identifiers, key=lambda x: (x.rank, len(np.unique(x.cells.values))), reverse=True)
 
 
 def names_person(name: str) -> bool:
-    """Whether a column is named after a person.
+    """Whether a column is named like one of persons.
 
-    >>> [x for x in ("PatientID", "id_client", "subject no", "user_age", "visit_id") if names_person(x)]
-    ['PatientID', 'id_client', 'subject no']
+    >>> [x for x in ("PatientID", "id_client", "Subject", "user_age", "visit_id") if names_person(x)]
+    ['PatientID', 'id_client', 'Subject']
     """
     words = [word.lower() for word in WORD.findall(name)]
-    if "".join(words) in PERSON_NAMES:
+    if "".join(words) in PERSON_NAMES | {"name", "fullname", "pid", "subject"}:
         return True
     nouns = [word for word in words if word not in ID_WORDS | NUMBER_WORDS | {"name"}]
-    return len(words) == 2 and len(nouns) == 1 and nouns[0] in {*PERSONS, "subject"}
+    return len(words) == 2 and len(nouns) == 1 and nouns[0] in PERSONS | {"subject"}
 
 
 def has_repeats(cells: Cells) -> bool:
@@ -136,7 +146,7 @@ def is_identifier(name: str, cells: Cells) -> bool | None:
     by_name = _names_identifier(name)
     if by_name or (by_name is None and is_unique):
         return True if has_few_rows else None  # Many rows may share the number of a store.
-    if _may_name_person(name) and counts[counts > 1].sum() > len(values) / 2:
+    if names_person(name) and counts[counts > 1].sum() > len(values) / 2:
         return None
     if cells.kind == "text":
         # A text that hardly repeats is no category, and so no input.
@@ -147,11 +157,6 @@ def is_identifier(name: str, cells: Cells) -> bool | None:
         return True
     is_suspect = by_name is None or _repeats_arbitrary_numbers(distinct, counts)
     return None if is_suspect and has_few_rows else False
-
-
-def _may_name_person(name: str) -> bool:
-    whole = "".join(WORD.findall(name)).lower()
-    return names_person(name) or whole in {"name", "fullname", "pid", "subject"}
 
 
 def _repeats_arbitrary_numbers(distinct: np.ndarray, counts: np.ndarray) -> bool:

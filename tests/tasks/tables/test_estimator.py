@@ -218,9 +218,11 @@ DOCTORS = np.random.default_rng(0).integers(60, size=900)
     ("columns", "drop"),
     [
         ({"patient_id": VISITS // 6, "visit_id": VISITS // 2}, []),
-        ({"account_id": VISITS // 6, "visit_id": VISITS // 2, "doctor_id": DOCTORS}, []),
+        ({"account_id": VISITS // 6, "visit_id": VISITS // 2}, []),
         ({"patient_id": VISITS // 6, "sample_id": VISITS % 400}, []),
         ({"Name": [f"Name {i // 6}" for i in VISITS], "doctor_id": DOCTORS}, ["Name"]),
+        ({"Name": [f"Name {i // 6}" for i in VISITS], "doctor_id": VISITS % 400}, ["Name"]),
+        ({"account_id": VISITS // 6, "note": [f"N{i % 170}" for i in VISITS]}, ["note"]),
     ],
 )
 def test_a_further_identifier_separates_no_visits_of_a_patient(columns, drop):
@@ -228,6 +230,14 @@ def test_a_further_identifier_separates_no_visits_of_a_patient(columns, drop):
     (trained,) = jd.tasks.table(rows, label="ill", drop=drop).stream.shards
     assert set(np.bincount(trained // 6)) == {0, 6}
     assert 600 < len(trained) < 800
+
+
+def test_no_guess_decides_between_two_identifiers_that_cross():
+    rows = {"account_id": VISITS // 6, "project_id": VISITS % 400, "height": VISITS + 0.5}
+    rows["ill"] = VISITS // 6 % 2
+    with pytest.raises(jd.Refused, match="cannot be new in both project_id and account_id"):
+        jd.tasks.table(rows, label="ill")
+    jd.tasks.table(rows, label="ill", test=rows)
 
 
 @pytest.mark.parametrize(
