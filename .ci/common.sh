@@ -86,8 +86,8 @@ install_pinned() {
     inside "$1" pip install "${requirements[@]}"
 }
 
-# The import makes sure that no test is skipped for want of these libraries.
+# The import makes sure that no test is skipped for want of these libraries: install_interop NAME
 install_interop() {
-  install_pinned pinned test,interop &&
-    inside pinned python -c 'import datasets, equinox, haiku, opacus, torch, transformers'
+  install_pinned "$1" test,interop &&
+    inside "$1" python -c 'import datasets, equinox, haiku, opacus, torch, transformers'
 }
