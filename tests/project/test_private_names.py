@@ -4,7 +4,7 @@ import ast
 import re
 
 import pytest
-from support.source_tree import imports, name_of, python_files, report
+from support.source_tree import imports, name_of, parse, python_files, report, walk
 
 # Documented names of Python that begin with an underscore.
 OF_PYTHON = {"_replace", "_asdict", "_fields", "_make", "_exit", "_getframe", "_current_frames"}
@@ -12,11 +12,11 @@ PRIVATE_MODULE = re.compile(r"(?!jaxdist)(.*\._[a-z]|jax\.interpreters|jaxlib)")
 
 
 def complaints(path, source):
-    tree = ast.parse(source)
+    tree = parse(source)
     if path == "jaxdist/utils/compat.py":
-        tree.body = [node for node in tree.body if not isinstance(node, ast.FunctionDef)]
+        tree = ast.Module([x for x in tree.body if not isinstance(x, ast.FunctionDef)], [])
     used = [(line, name) for line, name in imports(path, tree) if PRIVATE_MODULE.match(name)]
-    attributes = [node for node in ast.walk(tree) if isinstance(node, ast.Attribute)]
+    attributes = [node for node in walk(tree) if isinstance(node, ast.Attribute)]
     allowed = OF_PYTHON | {node.attr for node in attributes if name_of(node.value) == "self"}
     used += [(x.lineno, x.attr) for x in attributes if re.match("_[a-z]", x.attr)]
     return [
