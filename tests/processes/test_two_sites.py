@@ -25,7 +25,7 @@ def test_two_sites_end_with_one_model_that_knows_the_digits_of_both(tmp_path):
     for job, rows in enumerate([label < 5, label >= 5]):
         np.savez(tmp_path / f"{job}.npz", x=x[rows], label=np.int32(label[rows]))
         given = ["--site", str(job), "--file", str(tmp_path / f"{job}.npz")]
-        given += ["--folder", str(tmp_path / "joint")]
+        given += ["--folder", str(tmp_path / "joint"), "--steps", "800"]
         given += [
             "--workdir",
             str(tmp_path / str(job)),

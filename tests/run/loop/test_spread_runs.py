@@ -33,9 +33,10 @@ def test_a_run_names_the_option_for_idle_devices_only_if_some_are(tmp_path, caps
 def make_language_experiment(**options):
     # The tiles of the loss depend on the tokens of a device, and must not count as a change of the run.
     model = jd.models.Llama(vocabulary=8320, layers=1, heads=1, kv_heads=1, width=8, hidden=8)
+    task = jd.tasks.text(2, model=model, context=8, batch_size=4, test_windows=4)
     return jd.Experiment(
         algorithm=jd.diloco(optax.adam(0.01), optax.sgd(0.7), period=2),
-        task=jd.tasks.text(2, model=model, context=8, batch_size=4, test_windows=4),
+        task=task._replace(samples=None),
         steps=4,
         workers=2,
         save_every=2,
