@@ -39,16 +39,18 @@ def assert_is_measured(cells, results, *, jobs):
 
 
 @pytest.mark.slow
-@pytest.mark.essential
 @pytest.mark.processes
-def test_the_jobs_of_jax_are_measured(capsys):
-    cells, results = rehearse(capsys, "jax", "chats", "run", "site", "private")
-    assert len(cells) == 7
-    assert_is_measured(cells, results, jobs=7)
+@pytest.mark.parametrize(
+    ("groups", "rows", "jobs"),
+    [pytest.param("jax", 3, 2, marks=pytest.mark.essential), ("chats run site private", 4, 6)],
+)
+def test_the_jobs_of_jax_are_measured(groups, rows, jobs, capsys):
+    cells, results = rehearse(capsys, *groups.split())
+    assert len(cells) == rows
+    assert_is_measured(cells, results, jobs=jobs)
 
 
 @pytest.mark.slow
-@pytest.mark.essential
 @pytest.mark.interop
 @pytest.mark.processes
 def test_lora_is_compared_with_peft(capsys):

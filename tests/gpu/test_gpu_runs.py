@@ -49,7 +49,7 @@ def assert_same_device(folder):
 @pytest.mark.parametrize(
     "command",
     [
-        pytest.param("configs/digits_diloco.py --period 5", marks=pytest.mark.essential, id="MLP"),
+        pytest.param("configs/digits_diloco.py --period 5", id="MLP"),
         pytest.param("configs/language_model.py --bfloat16 --test-windows 4", id="Llama"),
     ],
 )
@@ -76,7 +76,6 @@ def test_a_killed_run_resumes_to_the_same_bits(command, tmp_path):
     np.testing.assert_array_equal(flatten(resumed), flatten(expected))
 
 
-@pytest.mark.essential
 def test_an_export_gives_the_outputs_of_the_model(tmp_path, standard_promotion):
     task = make_text_task(jnp.bfloat16)
     experiment = jd.Experiment(
@@ -95,7 +94,6 @@ def test_an_export_gives_the_outputs_of_the_model(tmp_path, standard_promotion):
     assert measure_error(outputs, expected) < 0.02
 
 
-@pytest.mark.essential
 def test_two_sites_share_the_gpu_and_end_with_one_model(tmp_path):
     """The commands are those at the top of the config, and nothing tells JAX how much memory to take."""
     config = str(runs.CONFIGS / "digits_joint.py")

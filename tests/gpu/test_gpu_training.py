@@ -25,7 +25,6 @@ def draw_private_batch(stream, *, step=0, noise_multiplier=0.0):
 
 
 @pytest.mark.slow
-@pytest.mark.essential
 def test_float16_lowers_its_loss_scale_and_then_takes_the_steps_of_float32():
     gain = 256.0  # With the first loss scale, the gradients of such a loss overflow.
     start = make_text_task().init(jax.random.key(0))

@@ -26,6 +26,8 @@ NUMBER = r"\d+(?:\.\d+)?(?:e-?\d+)?"
 
 def marks(name: str) -> list[pytest.MarkDecorator]:
     """The lane of an example, by how long it takes to compile."""
+    if name == "site_in_your_loop":
+        return [pytest.mark.slow, pytest.mark.processes]
     return [pytest.mark.slow] * (name not in QUICK)
 
 
@@ -71,7 +73,7 @@ for script in SCRIPTS:
 SMALL = ["quickstart", "resume_and_resize"]
 OTHERS = [*sorted(SCRIPTS.keys() - {*SMALL, *ON_EIGHT_DEVICES}), "digits_gossip"]
 GROUPS = [
-    pytest.param(SMALL, 2, id="small", marks=pytest.mark.essential),
+    pytest.param(SMALL, 2, id="small"),
     pytest.param(OTHERS, 2, id="others"),
     pytest.param(ON_EIGHT_DEVICES, 8, id="eight devices"),
 ]

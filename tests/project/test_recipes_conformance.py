@@ -39,7 +39,7 @@ def halfway(inner, *, pull=0.5):
     )
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_a_planted_fault_is_named(capsys):
     try:
         jd.testing.check(halfway(optax.sgd(0.1), pull=0.0))  # they meet, and nobody moves

@@ -64,7 +64,7 @@ def test_fine_tuning_sends_and_changes_the_last_layer_only(standard_promotion):
     assert sent < sum(x.nbytes for x in jax.tree.leaves(params)) / 2
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 def test_the_ema_lags_behind_the_weights(standard_promotion):
     params, loss_fn, batches = problem()
 

@@ -272,7 +272,6 @@ def test_a_users_stream_must_say_whether_it_has_an_axis_of_workers():
 
 
 @pytest.mark.slow
-@pytest.mark.essential
 def test_a_language_model_without_workers_gives_the_model_of_its_loop(tmp_path):
     (np.arange(5000) % 50).astype(np.uint16).tofile(tmp_path / "tokens.bin")
     model = jd.models.Llama(vocabulary=50, layers=1, heads=2, kv_heads=1, width=16, hidden=16)
