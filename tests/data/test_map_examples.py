@@ -370,8 +370,5 @@ def test_a_function_that_cannot_be_compared_runs_here(monkeypatch):
     stream = jd.data.map_examples(
         make_indices(), lambda index, rng: getattr(textwrap, "scale", 2) + generator.random()
     )
-    with (
-        pytest.warns(UserWarning, match="they give other results"),
-        pytest.warns(jd.ResultWarning, match="only one core loads them"),
-    ):
+    with pytest.warns(jd.ResultWarning, match="only one core loads them"):
         assert (stream.batch(0) >= 5).all()

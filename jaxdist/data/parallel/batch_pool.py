@@ -111,7 +111,7 @@ class BatchPool:
         start_time = time.thread_time()
         arrays = self._function(job)
         self._seconds_without_pool += time.thread_time() - start_time
-        if self._has_user_code and not self._checker.has_checked:
+        if self._has_user_code and self._checker.is_repeatable is None:
             self._checker.check_repeatable(plan.make_sample_job())
         return arrays
 
@@ -247,9 +247,12 @@ class BatchPool:
         def compute_in_process(job: Any) -> Arrays:
             return pool.submit(job, {}, {}).result()
 
-        if self._checker.differs_in_process(compute_in_process, plan.make_sample_job()):
-            self._processes = None
-            self._stay_here(
+        if not self._checker.differs_in_process(compute_in_process, plan.make_sample_job()):
+            return
+        self._processes = None
+        self.process_count = 1
+        if self._checker.is_repeatable:  # Otherwise the checker has named the cause.
+            _warn_of_no_pool(
                 "they give other results; they import modules afresh, without changes to their variables"
             )
 

@@ -14,17 +14,12 @@ class FunctionChecker:
 
     def __init__(self, function: Compute) -> None:
         self._function = function
-        self._is_repeatable: bool | None = None
-
-    @property
-    def has_checked(self) -> bool:
-        """Whether `check_repeatable` has been called."""
-        return self._is_repeatable is not None
+        self.is_repeatable: bool | None = None  # None until it has been checked.
 
     def check_repeatable(self, job: Any) -> None:
         """Warns if two calls in this process give different results."""
-        self._is_repeatable = not self._differs_from(_compute_quietly(self._function, job), job)
-        if not self._is_repeatable:
+        self.is_repeatable = not self._differs_from(_compute_quietly(self._function, job), job)
+        if not self.is_repeatable:
             warn(
                 "the function that prepares the examples gives another result when it is called again, so a "
                 "resumed run gets other examples, and only one core loads them, because other processes "
@@ -42,9 +37,9 @@ class FunctionChecker:
         expected = _compute_quietly(compute_in_process, job)
         if expected is None:
             return False
-        if self._is_repeatable is not False:
+        if self.is_repeatable is not False:
             self.check_repeatable(job)
-        return not self._is_repeatable or self._differs_from(expected, job)
+        return not self.is_repeatable or self._differs_from(expected, job)
 
     def _differs_from(self, expected: Arrays | None, job: Any) -> bool:
         result = _compute_quietly(self._function, job)
