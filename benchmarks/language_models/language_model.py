@@ -4,7 +4,6 @@ Both programs load the same random weights, and train on 4 rows of 256 tokens pe
 and one core for each process. transformers uses its fused attention, GELU and AdamW. The benchmark fails
 unless both reach the same loss.
 
-- In the rows "command", both programs get the setting for huge pages that `jaxdist train` gives itself.
 - Each timed step follows an untimed one of the same program. A ratio is the median of the rounds, with its
   quartiles.
 - The share of plain products compares the model's FLOP/s with those of PyTorch's products of 1024 x 1024
@@ -51,12 +50,9 @@ ROWS = (
     Row("transformers", "ddp", "transformers", "llama_by_transformers", "fused", (NAME,)),
 )
 PLAIN_PRODUCTS = Row("products", "torch", "transformers", "products_by_torch", "plain", (NAME,))
-# What `jaxdist train` sets for itself. Both programs get it.
-HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
-STARTS = {"script": {"GLIBC_TUNABLES": ""}, "command": HUGE_PAGES}
 HEAD = (
-    "| model | started as | tokens per second | relative to transformers | share of plain products (%) "
-    "| peak memory of a process (GB) |\n|---|---|--:|---|---|---|"
+    "| model | tokens per second | relative to transformers | share of plain products (%) "
+    "| peak memory of a process (GB) |\n|---|--:|---|---|---|"
 )
 
 
@@ -70,7 +66,6 @@ class Measured(NamedTuple):
 def measure(
     *,
     models: tuple[str, ...] = (*MODELS,),
-    starts: tuple[str, ...] = (*STARTS,),
     processes: int = 1,
     rounds: int = 11,
     layers: int | None = None,
@@ -79,7 +74,6 @@ def measure(
 
     Args:
       models: llama-256, llama-576, gpt-256, gpt-576, smollm2-4, smollm2
-      starts: script, or command, which gives both programs huge pages
       processes: how many share a batch
       rounds: how often each program is timed; a third as often for smollm2
       layers: replaces the depth of the models
@@ -88,7 +82,6 @@ def measure(
       Refused: a program did not start, or the programs reach different losses.
     """
     known("--models", models, MODELS)
-    known("--starts", starts, STARTS)
     lines = [HEAD]
     product_rates = []
     with ExitStack() as stack:
@@ -103,19 +96,18 @@ def measure(
             model = MODELS[name].clone(layers=layers or MODELS[name].layers)
             folder = stack.enter_context(tempfile.TemporaryDirectory())
             write_model(folder, model)
-            for kind in starts:
-                measured = time_in_turns(
-                    ROWS,
-                    NAME,
-                    variables={LLAMA_FOLDER: folder, **STARTS[kind]},
-                    rounds=-(-rounds // 3) if name == "smollm2" else rounds,
-                    workers=processes,
-                    others=others,
-                )
-                rates = processes * PRODUCTS * 2 * PRODUCT_SIDE**3 / measured.seconds["products"]
-                product_rates.append(np.median(rates) / 1e9)
-                lines.append(f"| {name} | {kind} | {describe(model, measured, rates)} |")
-                print(lines[-1], file=sys.stderr, flush=True)
+            measured = time_in_turns(
+                ROWS,
+                NAME,
+                variables={LLAMA_FOLDER: folder},
+                rounds=-(-rounds // 3) if name == "smollm2" else rounds,
+                workers=processes,
+                others=others,
+            )
+            rates = processes * PRODUCTS * 2 * PRODUCT_SIDE**3 / measured.seconds["products"]
+            product_rates.append(np.median(rates) / 1e9)
+            lines.append(f"| {name} | {describe(model, measured, rates)} |")
+            print(lines[-1], file=sys.stderr, flush=True)
 
     machine = (
         f"Plain products reached {min(product_rates):.0f} to {max(product_rates):.0f} GFLOP/s."

@@ -8,7 +8,7 @@ loss. Accelerators are not measured.
 import numpy as np
 
 from benchmarks.harness import alternating, environments
-from benchmarks.language_models.language_model import HUGE_PAGES, time_in_turns
+from benchmarks.language_models.language_model import time_in_turns
 from benchmarks.programs.workloads import LLAMA_FOLDER, LLAMA_TOKENS, WORKLOADS
 from benchmarks.speed.frameworks import AGAIN, REFERENCE, Row, rate
 
@@ -30,8 +30,7 @@ def measure(*, model: str = "HuggingFaceTB/SmolLM2-135M", rounds: int = 5) -> st
     Raises:
       Refused: a program did not start, or the programs reach different losses.
     """
-    variables = {LLAMA_FOLDER: model, **HUGE_PAGES}
-    seconds, peaks = time_in_turns(ROWS, NAME, variables=variables, rounds=rounds)
+    seconds, peaks = time_in_turns(ROWS, NAME, variables={LLAMA_FOLDER: model}, rounds=rounds)
     speed = rate(NAME, seconds["jaxdist"]) * WORKLOADS[NAME].batch * LLAMA_TOKENS
     noise = alternating.noise([np.median(seconds["jaxdist"] / seconds.pop("again"))])
     lines = ["| | tokens per second | peak memory of a process |", "|---|---|---|"]

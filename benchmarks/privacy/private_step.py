@@ -13,7 +13,7 @@ from typing import Literal
 import numpy as np
 
 from benchmarks.harness import alternating, environments, program_process
-from benchmarks.language_models.language_model import HUGE_PAGES, peak_bytes
+from benchmarks.language_models.language_model import peak_bytes
 from benchmarks.programs.private_workloads import WORKLOADS
 from jaxdist.utils.arguments import check_choice
 from jaxdist.utils.timing import time_in_turns
@@ -45,7 +45,7 @@ def measure(*, models: tuple[str, ...] = tuple(WORKLOADS), rounds: int = 9) -> s
                 "ghost": theirs,
                 "again": ours,
             }.items():
-                programs[mode] = program_process.start([*command, name, mode], HUGE_PAGES)
+                programs[mode] = program_process.start([*command, name, mode], {})
                 stack.callback(program_process.stop, programs[mode])
                 # Losses differ by their noise, so the programs answer with their numbers of parameters.
                 sizes.add(program_process.answer(programs[mode])["loss"])
